@@ -139,7 +139,7 @@ def test_each_constant_on_a_requests_path_has_a_row_whose_tests_exist() -> None:
     constants = set()
     folders = "blocks cache exclusive nodes placement worker vllm/scheduler vllm/worker"
     for folder in folders.split():
-        for file in (PACKAGE / "adapters" / folder).glob("*.py"):
+        for file in (PACKAGE / "adapters" / folder).rglob("*.py"):
             for names in re.findall(number, file.read_text(), re.MULTILINE):
                 constants.update(names.split(", "))
     assert set(re.findall(r"`([A-Z_]+)`", table)) == constants

@@ -95,7 +95,7 @@ class EightRanks:
             pages.rows[:blocks] = 0
         self.step()
         failed = {block for worker in self._workers for block in worker.take_finished()[name]}
-        self._scheduler.arrived(failed, {})
+        self._scheduler.transfers_ended(failed, {})
         self._scheduler.loads_ended([name])
         loaded = min(failed) % self._blocks if failed else blocks
         right = self._pages[0].content(request.block_hashes[:loaded])
@@ -111,7 +111,7 @@ class EightRanks:
         request.num_computed_tokens = tokens
 
     def finish(self, request: Request) -> None:
-        self._scheduler.save_last_window(request, self._tables(request.request_id))
+        self._scheduler.finishing(request, self._tables(request.request_id))
         self._scheduler.finished(request)
         self.step()
 
@@ -130,7 +130,7 @@ class EightRanks:
             if not worker.settle(2 * TIMEOUT_S):
                 raise TimeoutError("a load or a save has not ended")
             if done := worker.take_saved():
-                self._scheduler.arrived((), done.counts, done.failed)
+                self._scheduler.transfers_ended((), done.counts, done.failed)
 
     def stored(self, kv: Client, names: Sequence[bytes]) -> set[bytes]:
         """Returns the blocks of which the store has all shards. Unlike a lookup, it reads none."""

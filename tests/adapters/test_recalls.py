@@ -6,7 +6,7 @@ from msgspec import msgpack
 from p2pkv.adapters.exclusive import recalls
 from p2pkv.adapters.exclusive.recalls import Message, Outcome, Recalls
 from p2pkv.adapters.placement.directory import ENGINE_MAX, SPANS_MAX, DirectoryEntry, leads
-from p2pkv.adapters.vllm.scheduler.queued_work import QueuedWork
+from p2pkv.adapters.vllm.scheduler.exclusive.queued_work import QueuedWork
 from p2pkv.clock import SECOND_NS as S
 
 REQUESTER, HOLDER = 1, 2

@@ -31,9 +31,9 @@ from p2pkv.adapters.cache.cost_model import LOAD_KEPT_NS, CostModel
 from p2pkv.adapters.keys import BlockKeys
 from p2pkv.adapters.vllm.options import Options
 from p2pkv.adapters.vllm.scheduler.held_blocks import HeldBlocks
-from p2pkv.adapters.vllm.scheduler.save_planning import RUN_BLOCKS
-from p2pkv.adapters.vllm.scheduler.saving import LACK_STEPS, InFlightSaves
-from p2pkv.adapters.vllm.scheduler.waiting import NEXT_IN_LINE
+from p2pkv.adapters.vllm.scheduler.hits.waiting import NEXT_IN_LINE
+from p2pkv.adapters.vllm.scheduler.saves.in_flight import LACK_STEPS, InFlightSaves
+from p2pkv.adapters.vllm.scheduler.saves.planning import RUN_BLOCKS
 from p2pkv.adapters.vllm.unwritten_blocks import UnwrittenBlocks
 from p2pkv.adapters.worker.worker import ConnectorWorker
 from p2pkv.errors import DeadlineExceeded
@@ -95,14 +95,14 @@ class Engine:
         return plan
 
     def report(self, saves, **how):
-        self.scheduler.arrived((), {save.job: 1 for save in saves}, **how)
+        self.scheduler.transfers_ended((), {save.job: 1 for save in saves}, **how)
         return saves
 
     def generate(self, steps, *running):
         return [save for _ in range(steps) for save in self.report(self.step(*running).saves)]
 
     def end(self, asking):
-        self.scheduler.save_last_window(asking, self.allocate(asking, 0))
+        self.scheduler.finishing(asking, self.allocate(asking, 0))
         self.scheduler.finished(asking)
         self.free(asking)
 
@@ -436,7 +436,7 @@ def test_a_preempted_request_does_not_save_the_blocks_of_its_deferred_load():
     engine.step(preempted=[asking])
     engine.matched(asking)
     asking.num_computed_tokens = 8 * BLOCK
-    engine.scheduler.save_last_window(asking, [range(100, 108)])
+    engine.scheduler.finishing(asking, [range(100, 108)])
     assert engine.generate(1) == []
 
 

@@ -2,7 +2,7 @@
 
 from vllmside import chain
 
-from p2pkv.adapters.vllm.scheduler.checkpoints import RECENT_TURNS, Checkpoints
+from p2pkv.adapters.vllm.scheduler.exclusive.checkpoints import RECENT_TURNS, Checkpoints
 
 SYSTEM = chain(2, seed=255)
 

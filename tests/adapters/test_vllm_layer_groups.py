@@ -29,7 +29,7 @@ from p2pkv.adapters.blocks.sequence_keys import SequenceKeys
 from p2pkv.adapters.blocks.tally import Tally
 from p2pkv.adapters.vllm.identity import fingerprints
 from p2pkv.adapters.vllm.options import Options
-from p2pkv.adapters.vllm.scheduler.scheduler import BLOCKS_PARAM
+from p2pkv.adapters.vllm.scheduler.hits.matching import BLOCKS_PARAM
 from p2pkv.adapters.worker import shards
 from p2pkv.adapters.worker.worker import ConnectorWorker, GroupMemory
 
@@ -198,11 +198,11 @@ def test_after_a_failed_load_all_groups_are_saved_again() -> None:
 def test_all_groups_postpone_their_saves_at_the_held_block_limit() -> None:
     bench, asking = Bench(WINDOWED), request(13)
     bench.admit(asking)
-    bench.scheduling._held_blocks.take(
+    bench.scheduling._context.held_blocks.take(
         99, list(range(32, 64)), whole=False
     )  # This is the whole share.
     assert bench.step(asking, 8) == []
-    bench.scheduling.arrived((), {99: 1})
+    bench.scheduling.transfers_ended((), {99: 1})
     assert bench.step(asking, 5) == [30, 31, 32, 10, 11, 12]
 
 

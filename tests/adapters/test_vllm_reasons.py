@@ -93,7 +93,7 @@ def test_blocks_that_get_no_save_are_counted_when_their_request_ends(reason, blo
     limit = {"max_offload_tokens": 3 * BLOCK} if reason == "not_wanted" else None
     mixed = [True] if reason == "not_shareable" else None
     asking = engine.admit(prompt(10, kv_transfer_params=limit, prompt_is_token_ids=mixed))
-    engine.scheduler._tracked["0"].waits_for_own_node = reason == "own_node_away"
+    engine.scheduler._tracked["0"].saves.waits_for_own_node = reason == "own_node_away"
     saves = engine.step(asking).saves
     engine.report(saves, unsaved=[save.job for save in saves if reason == "after_gap"])
     engine.generate(2 * BLOCK, asking)

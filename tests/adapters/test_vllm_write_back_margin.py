@@ -2,7 +2,7 @@
 
 import pytest
 
-from p2pkv.adapters.vllm.scheduler.write_back_margin import Demand
+from p2pkv.adapters.vllm.scheduler.exclusive.margin import Demand
 
 IDLE = Demand(10_000)
 

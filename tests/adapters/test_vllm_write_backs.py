@@ -1,4 +1,4 @@
-"""What exclusive caching saves and when, and the proof in ``write_back_selection.py``."""
+"""What exclusive caching saves and when, and the proof in ``exclusive/selection.py``."""
 
 from itertools import count
 from types import SimpleNamespace
@@ -34,8 +34,9 @@ from p2pkv.adapters.exclusive.policy import Policy, State, StoreState
 from p2pkv.adapters.exclusive.recalls import Answer, Missed, Outcome, Recall, Recalls, Writing
 from p2pkv.adapters.placement.admission_sender import DiskAdmissionSender
 from p2pkv.adapters.vllm.options import Options
-from p2pkv.adapters.vllm.scheduler.eviction_order import Caching
-from p2pkv.adapters.vllm.scheduler.tracking import RequestState
+from p2pkv.adapters.vllm.scheduler.exclusive.inclusive import CachingParts
+from p2pkv.adapters.vllm.scheduler.hits.record import HitRecord
+from p2pkv.adapters.vllm.scheduler.tracking import RequestProgress
 from p2pkv.adapters.vllm.unwritten_blocks import UnwrittenBlocks
 from p2pkv.adapters.worker.worker import ConnectorWorker
 from p2pkv.clock import SECOND_NS
@@ -74,7 +75,7 @@ class Engine:
             self.pool,
             layers,
             ranks,
-            caching=Caching(self.toucher, self.policy, mock.Mock(), self.recalls),
+            caching=CachingParts(self.toucher, self.policy, mock.Mock(), self.recalls),
             unwritten=self.unwritten,
         )
         self.request, self.unused, self.saves = request(blocks * BLOCK + 1), count(), []
@@ -110,10 +111,10 @@ class Engine:
 
     def report(self, fails=False):
         jobs, self.saves = {save.job: self.ranks for save in self.saves}, []
-        self.scheduler.arrived((), jobs, jobs if fails else ())
+        self.scheduler.transfers_ended((), jobs, jobs if fails else ())
 
     def finish(self, states=()):
-        self.scheduler.save_last_window(self.request, self.tables, states)
+        self.scheduler.finishing(self.request, self.tables, states)
         self.scheduler.finished(self.request)
         self.pool.free_blocks(self.pool.blocks[block] for table in self.tables for block in table)
 
@@ -208,7 +209,7 @@ def test_a_prefix_in_constant_use_is_saved_once(tokens, was_alone):
     assert not engine.saved
     start(engine, "second", tokens, own=4)
     assert engine.saved == [0, 1, 2, 3]
-    keys = engine.scheduler._keys.of(FULL, chain(4), 0, 4)
+    keys = engine.scheduler._context.keys.of(FULL, chain(4), 0, 4)
     engine.store.values.update(dict.fromkeys(keys, b""))
     engine.report()
     engine.finish()
@@ -273,7 +274,7 @@ def test_blocks_whose_checkpoint_only_the_store_has_are_written_back_for_a_waiti
     engine.step()
     engine.report()
     engine.finish()
-    keys, values = engine.scheduler._keys, engine.store.values
+    keys, values = engine.scheduler._context.keys, engine.store.values
     values.update(dict.fromkeys(keys.of(STATES.groups[1], chain(4), 3, 4), b""))
     for _ in range(2):
         assert engine.scheduler.matched(turn, 0, 0) is None
@@ -318,7 +319,7 @@ def test_deferred_blocks_are_announced_to_routers_when_their_request_finishes():
 
 def test_deferred_blocks_get_directory_entries_when_their_request_finishes():
     engine = Engine()
-    placer = engine.scheduler._lookups._placer
+    placer = engine.scheduler._context.lookups._placer
     placer.by_host, placer._homes, placer._entries = True, mock.Mock(), mock.Mock()
     placer._homes.choose.return_value, engine.store.survey_soon = 1, lambda: None
     engine.finish()
@@ -328,8 +329,8 @@ def test_deferred_blocks_get_directory_entries_when_their_request_finishes():
 
 def test_an_aborted_load_no_longer_shrinks_the_margin_of_write_backs():
     engine = Engine()
-    write_backs = engine.scheduler.ageing.write_backs
-    write_backs.load_started(engine.scheduler._tracked["r"], 50)
+    write_backs = engine.scheduler.caching.write_backs
+    write_backs.load_started(engine.scheduler._tracked["r"].progress, 50)
     assert write_backs._demand.loading == 50
     engine.finish()
     assert write_backs._demand.loading == 0
@@ -374,7 +375,7 @@ def test_the_offers_of_many_questions_about_one_document_are_bounded(offers):
         engine.request = request(39 * BLOCK + 20)
         engine.admit(own=39)
         engine.step(20)
-    sizes = [size for size, _ in engine.scheduler._disk_admission._deferred.values()]
+    sizes = [size for size, _ in engine.scheduler._saves.disk_admission._deferred.values()]
     assert 700 < sum(sizes) <= 4 * 200
 
 
@@ -382,7 +383,7 @@ def test_a_waiting_request_finds_the_blocks_that_were_written_back_after_its_loo
     engine, turn = Engine(), request(4 * BLOCK + 1, request_id="next")
     engine.finish()
     assert engine.scheduler.matched(turn, 0, 0) == 0
-    keys = engine.scheduler._keys.of(FULL, chain(4), 0, 4)
+    keys = engine.scheduler._context.keys.of(FULL, chain(4), 0, 4)
     engine.store.values.update(dict.fromkeys(keys, b""))
     engine.write_back([3, 2, 1, 0])
     assert engine.scheduler.matched(turn, 0, 0) == 4 * BLOCK
@@ -495,7 +496,7 @@ def test_a_sweep_holds_its_blocks_until_all_ranks_have_reported():
     [write_back] = engine.step().saves
     for _ in range(2):
         assert engine.pool.held[:4] == [1] * 4
-        engine.scheduler.arrived((), {write_back.job: 1})
+        engine.scheduler.transfers_ended((), {write_back.job: 1})
     assert not any(engine.pool.held)
 
 
@@ -571,7 +572,7 @@ class HolderEngine(Engine):
 
     def recall(self, start=0, digest=None, names=None, within_ns=SECOND_NS):
         names = names or self.request.block_hashes[start:]
-        digest = digest or self.scheduler._keys.digest
+        digest = digest or self.scheduler._context.keys.digest
         self.recalls.received(Recall(2, 1, digest, start * BLOCK, names, within_ns), None, 0)
 
 
@@ -600,7 +601,7 @@ def test_a_failed_recall_counts_against_the_holder_only_if_it_has_withheld_block
 
 
 def test_a_request_goes_on_as_soon_as_a_lookup_finds_all_announced_blocks():
-    sent, counted, tracked = [], [], RequestState(request(8 * BLOCK + 1))
+    sent, counted, tracked = [], [], HitRecord(RequestProgress(request(8 * BLOCK + 1)))
     recalls = Recalls(
         1, lambda _, message: sent.append(message), lambda how, _: counted.append(how)
     )
@@ -720,6 +721,6 @@ def test_a_request_that_is_aborted_before_it_has_run_saves_no_recurrent_state():
     engine.report()
     engine.request = request(4 * BLOCK + 1)
     engine.admit(own=4)
-    engine.scheduler._tracked[engine.request.request_id].saved = 4  # A load covers these blocks.
+    engine.scheduler._tracked["r"].saves.saved = 4  # A load covers these blocks.
     engine.finish([(1, engine.tables[1][3], 4 * BLOCK)])
     assert not engine.step().saves

@@ -108,7 +108,9 @@ class Engine(plain_engine.Engine):
         if settings.connector == "multi":
             Offloading(self._worker.oracles[0].shadow)
         self._check_layout()
-        assert self._ours._keys.shards(self._ours._layers.groups[0]) == settings.shards
+        assert (
+            self._ours._context.keys.shards(self._ours._context.layers.groups[0]) == settings.shards
+        )
 
     def _add_oracle(self, transfers):
         oracle = Oracle(self._scheduler, transfers.worker._worker, self._texts, self._violations)
@@ -123,7 +125,9 @@ class Engine(plain_engine.Engine):
 
     def _check_layout(self):
         end = 100 * self._layout.block_tokens
-        for wanted, group in zip(self._layout.groups, self._ours._layers.groups, strict=True):
+        for wanted, group in zip(
+            self._layout.groups, self._ours._context.layers.groups, strict=True
+        ):
             assert group.block_tokens == wanted.block_tokens
             assert group.skipped(end) == (end - wanted.window + 1 if wanted.window else 0)
 
@@ -139,7 +143,7 @@ class Engine(plain_engine.Engine):
             loading=list(transfers.loads),
             is_saving=bool(transfers.saves),
             is_busy=progress.is_busy or not transfers.are_idle(),
-            is_exclusive=self._ours.ageing.policy.is_exclusive,
+            is_exclusive=self._ours.caching.is_exclusive,
         )
 
     def deliver_mail(self):
@@ -163,10 +167,10 @@ class Engine(plain_engine.Engine):
         counts, now = self._counts, time.monotonic()
         counts.update(steps=1, preemptions=len(step.preempted_req_ids or ()))
         self._sent_saves.update(save.job for save in plan_of(step.kv_connector_metadata).saves)
-        self._sent_saves.intersection_update(self._ours._held_blocks.jobs)
+        self._sent_saves.intersection_update(self._ours._context.held_blocks.jobs)
         is_delayed, self._delays.count = self._delays.count > 0, 0
         # A write-back may be queued behind its request's last save.
-        writes_back = self._ours._in_flight_saves.write_back_blocks and self._sent_saves
+        writes_back = self._ours._saves.in_flight.write_back_blocks and self._sent_saves
         counts["delays"] += is_delayed
         counts["endless_delays"] += is_delayed and not (writes_back or self._scheduler.running)
         if step.total_num_scheduled_tokens or self._transfers.are_awaited:
@@ -191,7 +195,7 @@ class Engine(plain_engine.Engine):
         scheduler = self._scheduler
         blocks_of = scheduler.kv_cache_manager.get_block_ids
         idle = (name for name, each in scheduler.requests.items() if each.status.name != "RUNNING")
-        return all(name in self._ours._loads._loads for name in idle if any(blocks_of(name)))
+        return all(name in self._ours._hits.loads._loads for name in idle if any(blocks_of(name)))
 
     def reset(self, clears_store):
         self._transfers.release_all()  # The connector waits only for what its threads have.
@@ -233,7 +237,7 @@ class Engine(plain_engine.Engine):
 
     def wait_patiently(self):
         """From now on, a busy machine causes no timeout, no save backlog and no expiry."""
-        saver, entries = self._transfers.saver, self._ours._lookups._placer._entries
+        saver, entries = self._transfers.saver, self._ours._context.lookups._placer._entries
         timers = [(saver, "_behind_s"), (policy, "SLOW_MIN_S")]
         if self._recalls:
             timers += [(sys.modules[RECALLS], name) for name in ("WAIT_MAX_S", "UNTIMED_WAIT_S")]
@@ -248,7 +252,7 @@ class Engine(plain_engine.Engine):
     def use_virtual_time(self):
         """From now on, the machine's speed affects no decision, and admissions are recorded."""
         self.wait_patiently()
-        lookups = self._ours._lookups
+        lookups = self._ours._context.lookups
         self._timers.append((lookups, "_wait_s", lookups._wait_s))
         lookups._wait_s = lookups._wait_left_s = PATIENCE_S
         self._clock.follow(lambda: clock.seconds(self._time.now_s * TIME_SCALE))
@@ -259,7 +263,7 @@ class Engine(plain_engine.Engine):
         self._mail.release()
         for timer in self._timers:
             _set(*timer)
-        self._ours._lookups.end_step()
+        self._ours._context.lookups.end_step()
         self._clock.follow(clock.monotonic)
         self._transfers.settles = self._recorder.is_on = False
 
@@ -289,10 +293,12 @@ class Engine(plain_engine.Engine):
                 {each.request_id for each in self._alive} - self._offloading_requests()
             ),
             "loads": len(transfers.loader._queued) + len(transfers.loader._finished),
-            "saves": len(transfers.saver._in_flight) + len(ours._held_blocks.jobs),
-            "write-backs": len(ours.ageing.write_backs._in_flight) + len(ours.ageing._ended),
+            "saves": len(transfers.saver._in_flight) + len(ours._context.held_blocks.jobs),
+            "write-backs": hasattr(ours.caching, "write_backs")
+            and len(ours.caching.write_backs._in_flight),
+            "recency updates": len(ours.caching._ended),
             "recalls": self._recalls and len(self._recalls.recalls._in_flight),
-            "lookups": len(ours._lookups._running),
+            "lookups": len(ours._context.lookups._running),
         }
         return {name: count for name, count in held.items() if count}
 

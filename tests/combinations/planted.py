@@ -22,7 +22,7 @@ def _keep_failures(scheduler):
 
 
 def _pin_no_states(scheduler):
-    from p2pkv.adapters.vllm.scheduler.saving import InFlightSaves
+    from p2pkv.adapters.vllm.scheduler.saves.in_flight import InFlightSaves
 
     def add_after_step(saves, save):
         saves.held_blocks.take(save.job, [], whole=False)

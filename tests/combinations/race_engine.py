@@ -11,7 +11,7 @@ from combinations.fleet import PATIENCE_S
 from combinations.planted import BUGS
 from combinations.second_rank import SecondRank
 from p2pkv.adapters.exclusive.policy import Policy, State
-from p2pkv.adapters.vllm.scheduler.saving import InFlightSaves
+from p2pkv.adapters.vllm.scheduler.saves.in_flight import InFlightSaves
 
 FAILING_SHARE = 0.15
 TRANSFER_STEPS = 0, 0, 0, 1, 1, 2, 5

@@ -40,7 +40,7 @@ class Recorder:
         self._unwanted_outputs, self.missed = set(), []
         self._lacked_room = set()
         self._lookup_times = WeakKeyDictionary()
-        allocate, begin = self._manager.allocate_slots, self._ours._lookups.begin
+        allocate, begin = self._manager.allocate_slots, self._ours._context.lookups.begin
 
         def begin_and_record(record, *arguments, **keywords):
             now = time.monotonic()
@@ -55,7 +55,7 @@ class Recorder:
             return blocks
 
         self._manager.allocate_slots = allocate_and_record
-        self._ours._lookups.begin = begin_and_record
+        self._ours._context.lookups.begin = begin_and_record
 
     def _admission(self, request, num_new_computed_tokens=0, num_external_computed_tokens=0, **_):
         """Describes an admission before its allocation evicts anything. After a load that has
@@ -70,7 +70,7 @@ class Recorder:
         text = (turn.prompt + turn.answer)[: request.num_tokens]
         known = request.known_tokens if request.num_preemptions else turn.known_tokens
         may_miss = hit < self._layout.longest_hit(text[: known + 1])
-        found = (tracked := self._ours._tracked[name]).found
+        found = (tracked := self._ours._tracked[name].hit).found
         if not expected:
             looked_up_at = self._lookup_times[found] if found else time.monotonic()
         caches = self.in_gpu(text) if may_miss or expected else None
@@ -80,14 +80,16 @@ class Recorder:
         return admission._replace(
             computed=len(turn.prompt) * (len(text) > len(turn.prompt)),
             arrived_at=request.arrived_at,
-            recalls=repr(getattr(tracked, "recalls", None)),
+            recalls=repr(tracked.recalls),
         )
 
     def in_gpu(self, text):
         gpu, in_use, pool = set(), set(), self._manager.block_pool
-        full = self._manager.coordinator.single_type_managers[self._ours._layers.groups[0].number]
+        full = self._manager.coordinator.single_type_managers[
+            self._ours._context.layers.groups[0].number
+        ]
         held = {block.block_id for table in full.req_to_blocks.values() for block in table}
-        for group, of_vllm in enumerate(self._ours._layers.groups):
+        for group, of_vllm in enumerate(self._ours._context.layers.groups):
             for name in self._layout.names(text, group):
                 if cached := pool.get_cached_block(name, [of_vllm.number]):
                     gpu.add((group, name))
@@ -115,7 +117,7 @@ class Recorder:
         return admission._replace(caches=caches)
 
     def before_step(self):
-        for job in self._saves.keys() - self._ours._held_blocks.jobs:
+        for job in self._saves.keys() - self._ours._context.held_blocks.jobs:
             self._saves.pop(job).reported_at = time.monotonic()
 
     def after_step(self, step):
@@ -131,12 +133,12 @@ class Recorder:
                 admission.hit * is_loaded,
                 admission.looked_up_at,
             )
-            engine = self._ours.ageing._toucher.engine
+            engine = self._ours.caching._toucher.engine
             admission = admission._replace(is_offloaded=is_loaded and not is_ours, engine=engine)
             if admission.caches:
                 self.missed.append((admission.at, admission.text))
             self.records.append(self._with_nodes(admission) if admission.caches else admission)
-            if not self._ours._tracked[name].saves_output:
+            if not self._ours._tracked[name].saves.saves_output:
                 self._unwanted_outputs.add(name)
         for save in plan.saves:
             blocks = {(r.first_shard // SHARDS_MAX, name) for r in save.runs for name in r.hashes}
@@ -154,7 +156,9 @@ class Recorder:
     def _computed(self, request):
         """Returns the ids of the full-attention blocks that a request has of its prompt."""
         tokens = min(request.num_computed_tokens, request.num_prompt_tokens)
-        table = self._manager.get_block_ids(request.request_id)[self._ours._layers.groups[0].number]
+        table = self._manager.get_block_ids(request.request_id)[
+            self._ours._context.layers.groups[0].number
+        ]
         return table[: tokens // self._layout.block_tokens]
 
     def answered(self, request):

@@ -23,7 +23,7 @@ from vllm_servers import BLOCK, CPU_FLAGS, Server, cached_tokens, environment_fo
 from vllm_traffic import differences, held_blocks, serve
 
 from p2pkv import Client
-from p2pkv.adapters.vllm.scheduler.other_connectors import PROOF_PARAM, HandoverProof
+from p2pkv.adapters.vllm.scheduler.saves.proofs import PROOF_PARAM, HandoverProof
 from p2pkv.testing.waiting import wait_for
 
 pytestmark = pytest.mark.timeout(1800)

@@ -332,7 +332,7 @@ def serve_with_stuck_late_saves(llm, prompts):
     slow at once. On a fast machine, the requests would otherwise end before it does, and the
     waiting requests might evict no unsaved block.
     """
-    from p2pkv.adapters.vllm.scheduler import write_backs
+    from p2pkv.adapters.vllm.scheduler.exclusive import write_backs
     from p2pkv.adapters.worker.saves import Saver
 
     scheduler, save_late = core_of(llm).scheduler, Saver._save_late
@@ -446,7 +446,7 @@ LONG_OUTPUT = 2 * BLOCK - 4
 
 def serve_saturated(llm, prompts, seed):
     """Returns the answers, and the number of write-backs that began at the end of a request."""
-    write_backs = core_of(llm).scheduler.connector._scheduler.ageing.write_backs
+    write_backs = core_of(llm).scheduler.connector._scheduler.caching.write_backs
     keep, kept = write_backs.keep, []
 
     def keep_and_count(*arguments, **keywords):
@@ -536,7 +536,7 @@ class NotIterable(dict):
 
 def queue_behind_a_write_back(llm, by_priority):
     from p2pkv.adapters.vllm.connector import _our_connectors
-    from p2pkv.adapters.vllm.scheduler import write_backs
+    from p2pkv.adapters.vllm.scheduler.exclusive import write_backs
     from p2pkv.adapters.worker.saves import Saver
 
     scheduler, chance = core_of(llm).scheduler, random.Random(2)
@@ -590,7 +590,7 @@ def preempt_and_evict(llm, prompt, writes_back):
     manager, ours = scheduler.kv_cache_manager, scheduler.connector
     step_until(llm, lambda: request.num_output_tokens)
     (blocks,) = manager.get_block_ids(request.request_id)
-    order = ours._scheduler.ageing
+    order = ours._scheduler.caching
     with (
         mock.patch.object(manager, "allocate_slots", return_value=None),
         mock.patch.object(order, "preempting", wraps=order.preempting if writes_back else None),
@@ -599,7 +599,7 @@ def preempt_and_evict(llm, prompt, writes_back):
     manager.evict_blocks(set(blocks))
     for number in range(2 * PROMPT_BLOCKS):  # A full node evicts redundant blocks first.
         ours._cache.client.put(f"{request.request_id}/{number}", bytes(BLOCK_BYTES))
-    ours._scheduler._tracked[request.request_id].lookups.forget_results()
+    ours._scheduler._tracked[request.request_id].progress.lookups.forget_results()
     drain(llm)
 
 
@@ -712,7 +712,11 @@ def test_a_graceful_stop_leaves_the_newest_prompts_to_the_successor(etcd, old, r
 
 def sizes_of(llm):
     ours = core_of(llm).scheduler.connector._scheduler
-    return ours._layers.block_tokens, ours.ageing._toucher.cache_bytes, ours.ageing.policy._cache
+    return (
+        ours._context.layers.block_tokens,
+        ours.caching._toucher.cache_bytes,
+        ours.caching.policy._cache,
+    )
 
 
 @pytest.mark.parametrize(

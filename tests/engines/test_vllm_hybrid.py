@@ -209,7 +209,7 @@ def test_settings_without_trustworthy_states_are_refused(etcd, tmp_path, argumen
 
 def search_only_the_index(llm):
     """Lets the engine skip searches, as it does behind a sticky router. A search finds nothing."""
-    lookups = core_of(llm).scheduler.connector._scheduler._lookups
+    lookups = core_of(llm).scheduler.connector._scheduler._context.lookups
     for _ in range(EMPTY_SEARCHES):
         lookups._placer.note_search(1, has_found=False)
     lookups._search = lambda found: None

@@ -11,16 +11,16 @@ from p2pkv.adapters.blocks.layer_groups import LayerGroup, LayerGroups, LayerKin
 from p2pkv.adapters.blocks.plans import Ageing, Run
 from p2pkv.adapters.cache.cost_model import CostModel
 from p2pkv.adapters.exclusive.policy import Policy, StoreState
-from p2pkv.adapters.vllm.scheduler.held_blocks import HeldBlocks
-from p2pkv.adapters.vllm.scheduler.saving import InFlightSaves
-from p2pkv.adapters.vllm.scheduler.tracking import RequestState
-from p2pkv.adapters.vllm.scheduler.write_back_margin import Demand
-from p2pkv.adapters.vllm.scheduler.write_back_selection import (
+from p2pkv.adapters.vllm.scheduler.exclusive.margin import Demand
+from p2pkv.adapters.vllm.scheduler.exclusive.selection import (
     STEP_BLOCKS_MAX,
     WriteBackSelector,
     runs_of,
 )
-from p2pkv.adapters.vllm.scheduler.write_backs import WriteBacks
+from p2pkv.adapters.vllm.scheduler.exclusive.write_backs import WriteBacks
+from p2pkv.adapters.vllm.scheduler.held_blocks import HeldBlocks
+from p2pkv.adapters.vllm.scheduler.saves.in_flight import InFlightSaves
+from p2pkv.adapters.vllm.scheduler.tracking import RequestProgress
 from p2pkv.protocol.wire import Touching
 
 pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")  # from importing vLLM
@@ -113,7 +113,7 @@ def write_backs_of(cache, layers=PLAIN):
 def with_status(status, blocks, computed=0):
     from vllm.v1.request import RequestStatus
 
-    tracked = RequestState(Request("r", blocks * BLOCK), computed=computed)
+    tracked = RequestProgress(Request("r", blocks * BLOCK), computed=computed)
     tracked.request.status = RequestStatus[status]
     return tracked
 
@@ -200,7 +200,7 @@ def test_a_request_waits_if_its_windows_would_evict_dirty_blocks(own, hit, waits
     cache.finish(clean, may_be_saved=False)
     cache.finish(dirty)
     tracked = with_status("WAITING", 100)
-    tracked.own_blocks, tracked.hit_tokens = own, hit * BLOCK
+    tracked.own_tokens, tracked.hit_tokens = own * BLOCK, hit * BLOCK
     assert write_backs.must_wait(tracked, (), 1) == waits
 
 
@@ -222,7 +222,7 @@ def test_new_requests_wait_until_a_write_back_can_start_while_many_short_ones_ru
         tracked, blocks = running.popitem()
         write_backs.released(tracked)
         cache.finish(blocks)
-        assert write_backs.must_wait(RequestState(request(4 * BLOCK)), (), 200)
+        assert write_backs.must_wait(RequestProgress(request(4 * BLOCK)), (), 200)
         write_backs.step(0, is_prefill=False)
     assert len(running) > 40
 

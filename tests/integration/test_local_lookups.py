@@ -34,8 +34,9 @@ from p2pkv.adapters.sglang.options import BATCH_PAGES
 from p2pkv.adapters.sglang.pools import KeyedPool, PoolView
 from p2pkv.adapters.vllm.identity.block_names import BlockNames
 from p2pkv.adapters.vllm.options import Options
-from p2pkv.adapters.vllm.scheduler.matching import BLOCKS_PARAM, Matcher
-from p2pkv.adapters.vllm.scheduler.tracking import RequestState
+from p2pkv.adapters.vllm.scheduler.hits.matching import BLOCKS_PARAM, Matcher
+from p2pkv.adapters.vllm.scheduler.hits.record import HitRecord
+from p2pkv.adapters.vllm.scheduler.tracking import RequestProgress, SchedulerContext
 from p2pkv.testing.waiting import wait_for
 
 BLOCK, RUN, WINDOW = 16, 4, 5
@@ -61,13 +62,15 @@ class Engine:
         self.keys = SequenceKeys(FINGERPRINT, self.layers, [range(8)] * 2, run)
         self.placer = Placer(cache, by_host=True, repairs=True)
         self.lookups = Lookups(cache, 0.0, self.tally, self.placer)
-        parts = Options.read({}), self.keys, BlockNames(BLOCK), cache.pace
-        self.matcher = Matcher(self.lookups, None, *parts, writes=True, refused=None)
+        parts = Options.read({}), self.layers, BlockNames(BLOCK), cache.pace, self.lookups
+        self.matcher = Matcher(SchedulerContext(*parts, None, self.keys), None, None)
 
     def begin(self, names, own=0, hinted=0, **fields):
         """Returns the lookup of a request that has just arrived."""
         tokens = len(names) * BLOCK + 1
-        tracked = RequestState(Request(os.urandom(8).hex(), tokens, block_hashes=names, **fields))
+        tracked = HitRecord(
+            RequestProgress(Request(os.urandom(8).hex(), tokens, block_hashes=names, **fields))
+        )
         tracked.hinted_tokens = hinted * BLOCK
         self.matcher.look_ahead(tracked, clock.monotonic(), own * BLOCK, is_due=True)
         return tracked.lookups.in_flight
@@ -374,7 +377,7 @@ def test_sglang_shares_the_fast_path_unless_more_pages_may_follow(engine):
 def test_a_checkpoint_is_searched_from_the_start_of_a_prompt_shorter_than_a_run(engine, caplog):
     """Before a recurrent model's first token, vLLM reports -1 skipped tokens."""
     one = engine(model="recurrent")
-    tracked = RequestState(Request("r", 2 * BLOCK + 1, block_hashes=prompt(2)))
+    tracked = HitRecord(RequestProgress(Request("r", 2 * BLOCK + 1, block_hashes=prompt(2))))
     tracked.lookups.gpu_tokens = 2 * BLOCK
     one.matcher.look_ahead(tracked, clock.monotonic(), is_due=True)
     found = tracked.lookups.in_flight

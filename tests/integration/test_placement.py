@@ -405,7 +405,7 @@ def test_a_next_turn_on_another_host_briefly_waits_for_the_output_to_be_saved(
     assert loads(b, prompt(3, "another answer", turn[:5])) == "a" * 5
     if is_saved:
         answering.num_computed_tokens = answering.num_tokens
-        a._scheduler.save_last_window(answering, tables)
+        a._scheduler.finishing(answering, tables)
         a.finish(answering)
         assert len(a._save(answering)) == 10
     assert b._scheduler.matched(following, 0, SECOND_NS) == (15 if is_saved else 5) * BLOCK_TOKENS

@@ -20,7 +20,7 @@ def sample_blocks(scheduler: Any, worker: Any) -> dict[str, int]:
     ``scheduler`` is vLLM's, and ``worker`` is the worker's instance of the connector.
     """
     ours = scheduler.connector._scheduler
-    selector, shards = ours.ageing._write_back_selector, ours._keys._keys[0]
+    selector, shards = ours.caching._selector, ours._context.keys._keys[0]
     dirty = [each for block, each in selector._candidates.items() if selector._is_dirty(block)]
     spans = [(heads_of(shards, at.run.first, at.run.home), [name]) for _, name, at in dirty]
     states = worker._cache.client.router.published.blocks(spans, False)

@@ -16,7 +16,7 @@ OPERATIONS = {
     "lookup: decide, wait, renew": [
         "vllm.connector:P2PKVConnector.get_num_new_matched_tokens",
         "vllm.connector:P2PKVConnector._begin_lookup",
-        "vllm.scheduler.waiting:WaitingRequests.end_step",
+        "vllm.scheduler.hits.waiting:WaitingRequests.end_step",
     ],
     "lookup: shared index": ["blocks.lookups:Lookups._look_up_locally"],
     "lookup: cluster search": [
@@ -34,9 +34,9 @@ OPERATIONS = {
     "load": [
         "worker.loads:Loader._run",
         "worker.loads:Loader.start",
-        "vllm.scheduler.scheduler:ConnectorScheduler._load",
+        "vllm.scheduler.hits.hits:StoreHits._load",
     ],
-    "first save: plan": ["vllm.scheduler.save_planning:SavePlanner._save"],
+    "first save: plan": ["vllm.scheduler.saves.planning:SavePlanner._save"],
     "save: put": ["worker.saves:Saver._run", "worker.saves:Saver.start"],
     "directory entry": [
         "placement.placer:Placer._publish",
@@ -44,16 +44,16 @@ OPERATIONS = {
     ],
     "touch": [
         "placement.toucher:Toucher._send_waiting",
-        "vllm.scheduler.eviction_order:EvictionOrder.begins",
+        "vllm.scheduler.exclusive.caching:ExclusiveCaching._begin",
         "worker.touching:SaveToucher.after_puts",
     ],
     "write-back: select": [
-        "vllm.scheduler.write_backs:WriteBacks.step",
-        "vllm.scheduler.write_backs:WriteBacks.must_wait",
-        "vllm.scheduler.write_backs:WriteBacks.keep",
-        "vllm.scheduler.candidates:Candidates.add",
-        "vllm.scheduler.write_back_selection:WriteBackSelector.add",
-        "vllm.scheduler.write_back_selection:WriteBackSelector.give_back",
+        "vllm.scheduler.exclusive.write_backs:WriteBacks.step",
+        "vllm.scheduler.exclusive.write_backs:WriteBacks.must_wait",
+        "vllm.scheduler.exclusive.write_backs:WriteBacks.keep",
+        "vllm.scheduler.exclusive.candidates:Candidates.add",
+        "vllm.scheduler.exclusive.selection:WriteBackSelector.add",
+        "vllm.scheduler.exclusive.selection:WriteBackSelector.give_back",
     ],
     "write-back: put": ["worker.saves:Saver._save_late"],
     "finish": ["vllm.connector:P2PKVConnector.request_finished_all_groups"],

@@ -1,6 +1,7 @@
 """Keeps a checksum of the connector's decisions, by which a refactoring shows that it changes none.
 
-Block ids, job numbers and keys are left out, since they depend on how long the engine took to start.
+Block ids, job numbers and keys are left out, since they depend on how long the engine took to
+start.
 """
 
 from __future__ import annotations

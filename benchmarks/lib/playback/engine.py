@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import gc
 import hashlib
+import sys
 import threading
 from collections import Counter
 from functools import cache
@@ -75,8 +76,8 @@ def shrink_limits() -> None:
     hits = getattr(scheduler, "hits", None) or import_module("p2pkv.adapters.blocks.hits")
     hits.FRESH_TOKENS //= TRACE_BLOCK_TOKENS // BLOCK_TOKENS
     # A step examines as many tokens of free blocks as in the real engine.
-    for module in vars(scheduler).values():
-        if hasattr(module, "STEP_BLOCKS_MAX"):  # Several modules import it.
+    for name, module in list(sys.modules.items()):  # Several modules import the limit.
+        if name.startswith(scheduler.__name__) and hasattr(module, "STEP_BLOCKS_MAX"):
             module.STEP_BLOCKS_MAX //= TRACE_BLOCK_TOKENS // ENGINE_BLOCK_TOKENS
 
 

@@ -207,6 +207,10 @@ class RequestLookups:
     """See ``LookupQuery``."""
     disk: DiskDecision = field(default_factory=DiskDecision)
 
+    def look_for_checkpoint(self, gpu_tokens: int) -> None:
+        """Makes the request wait for a new lookup, with these ``gpu_tokens``."""
+        self.gpu_tokens, self.last, self.in_flight = gpu_tokens, None, None
+
     def forget_results(self) -> None:
         self.disk, self.gpu_tokens = DiskDecision(), 0
         self.in_flight, self.last, self.has_waited = None, None, False

@@ -19,9 +19,11 @@ from p2pkv.adapters.exclusive.recalls import Recalls, RecallWait
 class Recalling(Protocol):
     """The part of a request's record that ``RecallRequester`` uses."""
 
-    lookups: RequestLookups
     recalls: RecallWait | None
     before_recall: RequestBlocks | None
+
+    @property
+    def lookups(self) -> RequestLookups: ...
 
 
 def name_tokens(layers: LayerGroups) -> int:

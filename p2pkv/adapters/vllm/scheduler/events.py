@@ -21,7 +21,7 @@ from vllm.v1.core import kv_cache_utils as hashing
 from p2pkv.adapters.blocks.layer_groups import LayerGroups, LayerKind
 from p2pkv.adapters.events.watching import Watcher
 from p2pkv.adapters.vllm import internals, patches
-from p2pkv.adapters.vllm.scheduler.scheduler import Stored
+from p2pkv.adapters.vllm.scheduler.saves.stored import Stored
 from p2pkv.errors import ConfigError
 
 
@@ -64,10 +64,10 @@ class Events:
         """Retracts all blocks that were announced to routers."""
         self._watcher.remove_all()
 
-    def take(self, stored: Iterable[Stored], saves_late: bool = False) -> list[Any]:
+    def take(self, stored: Iterable[Stored], is_exclusive: bool = False) -> list[Any]:
         """Returns a step's BlockStored and BlockRemoved events.
 
-        With ``saves_late`` (exclusive caching), a block that the store evicts stays announced while
+        Under exclusive caching, a block that the store evicts stays announced while
         vLLM caches it, since it will be written back. The write-back could not announce it again,
         because its tokens are no longer known then.
 
@@ -75,13 +75,13 @@ class Events:
         The new announcements can cause further removals, which come last: a block may have changed
         its medium, or ``events_blocks_max`` may be exceeded.
         """
-        events = self._removed(saves_late)
+        events = self._removed(is_exclusive)
         for each in stored:
             request, start, media = each.request, each.start, self._media(each)
             blocks = request.block_hashes[start : start + len(each.keys)]
             for run in self._watcher.stored(blocks, each.keys, start, media):
                 events.append(self._stored(request, run, media[run.start - start]))
-        return events + self._removed(saves_late)
+        return events + self._removed(is_exclusive)
 
     def _media(self, stored: Stored) -> list[str]:
         if self._medium == "by_host":
@@ -91,9 +91,9 @@ class Events:
     def _is_cached(self, block: bytes) -> bool:
         return bool(self._pool.get_cached_block(block, [self._group or 0]))
 
-    def _removed(self, saves_late: bool) -> list[Any]:
+    def _removed(self, is_exclusive: bool) -> list[Any]:
         convert = hashing.maybe_convert_block_hash
-        removed = self._watcher.take_removed_by_medium(self._is_cached if saves_late else None)
+        removed = self._watcher.take_removed_by_medium(self._is_cached if is_exclusive else None)
         return [
             BlockRemoved(list(map(convert, blocks)), medium, group_idx=self._group)
             for medium, blocks in removed.items()

@@ -7,11 +7,11 @@ seem faster than it is.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 
 from p2pkv.adapters.cache.cost_model import MUCH_LONGER, CostModel
-from p2pkv.adapters.vllm.scheduler.tracking import RequestState, VllmRequest
+from p2pkv.adapters.vllm.scheduler.tracking import VllmRequest
 from p2pkv.clock import SECOND_NS
 
 LONG_TOKENS = 2048
@@ -52,22 +52,22 @@ class PrefillTimes:
         return cost_model.block_s / self._block
 
     def step(
-        self, scheduled: Mapping[str, int], alive: Mapping[str, RequestState], now: int
+        self, scheduled: Mapping[str, int], alive: Callable[[str], VllmRequest | None], now: int
     ) -> None:
         """Updates the prefill timers before a step that computes the ``scheduled`` tokens of each
-        request. ``alive`` has all unfinished requests."""
+        request. ``alive`` returns a request unless it has finished."""
         total = sum(prefill.step_tokens for prefill in self._running.values())
         for name, prefill in list(self._running.items()):
             prefill.own_ns += (now - self._last) * prefill.step_tokens / total
             if prefill.request.num_tokens > prefill.length:
                 self._cost_model.computed(prefill.tokens / self._block, prefill.own_ns / SECOND_NS)
-            elif name in alive and prefill.request.num_preemptions == prefill.preemptions:
+            elif alive(name) and prefill.request.num_preemptions == prefill.preemptions:
                 continue
             del self._running[name]
         self._last = now
         for name, tokens in scheduled.items():
-            if tokens > 1 and name in alive:
-                self._schedule(alive[name].request, tokens)
+            if tokens > 1 and (request := alive(name)):
+                self._schedule(request, tokens)
 
     def _schedule(self, request: VllmRequest, tokens: int) -> None:
         name, left = request.request_id, request.num_tokens - request.num_computed_tokens

@@ -14,9 +14,9 @@ from p2pkv.adapters.blocks.hits import Found
 from p2pkv.adapters.blocks.layer_groups import LayerGroups
 from p2pkv.adapters.placement.remote_search import SHORT_TOKENS
 from p2pkv.adapters.vllm import internals
-from p2pkv.adapters.vllm.scheduler.checkpoints import Checkpoints
-from p2pkv.adapters.vllm.scheduler.tracking import RequestState
-from p2pkv.adapters.vllm.scheduler.write_backs import WriteBacks, WriteState
+from p2pkv.adapters.vllm.scheduler.exclusive.checkpoints import Checkpoints
+from p2pkv.adapters.vllm.scheduler.exclusive.record import CachingRecord
+from p2pkv.adapters.vllm.scheduler.exclusive.write_backs import WriteBacks, WriteState
 
 
 class SplitHits:
@@ -26,10 +26,10 @@ class SplitHits:
         self._layers, self._pool = layers, pool
         self._checkpoints, self._write_backs = checkpoints, write_backs
 
-    def must_wait(self, tracked: RequestState, found: Found, own: int) -> bool:
+    def must_wait(self, record: CachingRecord, found: Found, own: int) -> bool:
         """Returns True while a request waits for that write-back, or for a lookup that tells
         whether the store has a checkpoint. ``own`` of its tokens are a hit in vLLM's cache."""
-        layers, hashes, record = self._layers, tracked.request.block_hashes, tracked.lookups
+        layers, hashes, lookups = self._layers, record.request.block_hashes, record.progress.lookups
         start = max(own, found.full_prefix)
         if not layers.full or (layers.plain and start == own):
             return False
@@ -43,13 +43,13 @@ class SplitHits:
             end = self._checkpoints.last(hashes[: reach // size], start // size) * size
             end = max(end, found.checkpoint if found.checkpoint <= reach else 0)
             # Another engine may have saved a checkpoint that this one does not know.
-            if reach - max(start, end) > SHORT_TOKENS and not record.gpu_tokens:
-                record.gpu_tokens, record.last, record.in_flight = reach, None, None
+            if reach - max(start, end) > SHORT_TOKENS and not lookups.gpu_tokens:
+                lookups.look_for_checkpoint(reach)
                 return True
         due: list[int] = []
         for group, blocks in zip(layers.full, cached, strict=True):
             due += blocks[: max(0, end // group.block_tokens - start // group.block_tokens)]
-        state = due and self._write_backs.write_now(due, tracked.written_back)
+        state = due and self._write_backs.write_now(due, record.written_back)
         return state is WriteState.WRITING
 
     def _cached(self, hashes: Sequence[bytes], start: int, end: int) -> list[list[int]]:

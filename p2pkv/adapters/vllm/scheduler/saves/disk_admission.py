@@ -15,11 +15,10 @@ from collections import deque
 from collections.abc import Callable, Iterable
 from functools import partial
 
-from p2pkv.adapters.blocks.layer_groups import LayerGroups
-from p2pkv.adapters.vllm.identity.block_names import BlockNames
-from p2pkv.adapters.vllm.scheduler.held_blocks import HeldBlocks
-from p2pkv.adapters.vllm.scheduler.save_planning import TEMPLATE_TOKENS
-from p2pkv.adapters.vllm.scheduler.tracking import RequestState, Tables
+from p2pkv.adapters.blocks.hits import Found
+from p2pkv.adapters.vllm.scheduler.saves.planning import TEMPLATE_TOKENS
+from p2pkv.adapters.vllm.scheduler.saves.record import SaveRecord
+from p2pkv.adapters.vllm.scheduler.tracking import SchedulerContext, Tables
 
 WAITING_MAX = 4096
 DEFERRED_CACHES = 4
@@ -34,35 +33,38 @@ class RequestDiskAdmission:
     """
 
     def __init__(
-        self,
-        layers: LayerGroups,
-        names: BlockNames,
-        held_blocks: HeldBlocks,
-        window_ends: Callable[[RequestState], Iterable[int]],
+        self, context: SchedulerContext, window_ends: Callable[[SaveRecord], Iterable[int]]
     ) -> None:
-        self._layers = layers
-        self._names = names
-        self._held_blocks = held_blocks
+        self._layers, self._names, self._held_blocks = (
+            context.layers,
+            context.names,
+            context.held_blocks,
+        )
         self._window_ends = window_ends
         self._waiting: deque[tuple[int, Callable[[], None]]] = deque(maxlen=WAITING_MAX)
         """(job, offer) pairs. An offer is sent once all saves up to that job number have finished,
         since other requests may be saving some of its blocks."""
         self._deferred: dict[int, tuple[int, Callable[[], None]]] = {}
         """The offers that wait for a write-back, each with the number of its blocks."""
-        self._deferred_room = DEFERRED_CACHES * held_blocks.pool_size
+        self._deferred_room = DEFERRED_CACHES * self._held_blocks.pool_size
 
-    def add(self, tracked: RequestState, *, has_ended: bool = False) -> None:
+    @staticmethod
+    def admitted(record: SaveRecord, found: Found | None) -> None:
+        seen = max(record.progress.reused_tokens, found.blocks.seen_tokens if found else 0)
+        record.has_returned = 2 * seen > record.request.num_prompt_tokens
+
+    def add(self, record: SaveRecord, *, has_ended: bool = False) -> None:
         """Queues a disk admission request for the blocks saved so far, including in-flight saves.
 
         Nothing is queued until the saves cover the whole prompt, or the request has finished.
         """
-        prompt = tracked.request.num_prompt_tokens // self._layers.block_tokens
-        is_due = not tracked.deferred and (has_ended or tracked.saved >= prompt)
-        if is_due and (offer := self._offer_of(tracked)):
+        prompt = record.request.num_prompt_tokens // self._layers.block_tokens
+        is_due = not record.deferred and (has_ended or record.saved >= prompt)
+        if is_due and (offer := self._offer_of(record)):
             self._waiting.append((max(self._held_blocks.jobs, default=0), offer))
             self.send_due()
 
-    def defer(self, tracked: RequestState, tables: Tables) -> int | None:
+    def defer(self, record: SaveRecord, tables: Tables) -> int | None:
         """Keeps the offer of a finishing request whose blocks only a write-back will save.
 
         Returns a number for ``written_back``, or None if there is no offer. The number is that of a
@@ -72,11 +74,11 @@ class RequestDiskAdmission:
         table = tables[group.number]
         for block in deferred.keys() & table if deferred else ():
             self._deferred_room += deferred.pop(block)[0]
-        reused_tokens = tracked.request.num_prompt_tokens - TEMPLATE_TOKENS
-        at = min(reused_tokens, tracked.saved * layers.block_tokens) // group.block_tokens - 1
-        if not (tracked.deferred and 0 <= at < len(table) <= self._deferred_room):
+        reused_tokens = record.request.num_prompt_tokens - TEMPLATE_TOKENS
+        at = min(reused_tokens, record.saved * layers.block_tokens) // group.block_tokens - 1
+        if not (record.deferred and 0 <= at < len(table) <= self._deferred_room):
             return None
-        if not (offer := self._offer_of(tracked)):
+        if not (offer := self._offer_of(record)):
             return None
         deferred[table[at]] = len(table), offer
         self._deferred_room -= len(table)
@@ -87,23 +89,23 @@ class RequestDiskAdmission:
         for _, offer in filter(None, map(self._deferred.get, offers)):
             offer()
 
-    def _offer_of(self, tracked: RequestState) -> Callable[[], None] | None:
+    def _offer_of(self, record: SaveRecord) -> Callable[[], None] | None:
         """Returns a callable that offers what the request has saved, unless that needs no offer."""
-        request, layers, blocks = tracked.request, self._layers, tracked.lookups.blocks
-        if blocks is None or not blocks.wants_offers or tracked.origin is None or tracked.has_gap:
+        request, layers, blocks = record.request, self._layers, record.progress.lookups.blocks
+        if blocks is None or not blocks.wants_offers or record.origin is None or record.has_gap:
             return None
-        tokens = tracked.saved * layers.block_tokens
-        last = max(tokens, tracked.last_state)
+        tokens = record.saved * layers.block_tokens
+        last = max(tokens, record.last_state)
         # The end of a request may add windows to blocks that were offered already.
-        if not last or (last <= tracked.offered_tokens and layers.plain):
+        if not last or (last <= record.offered_tokens and layers.plain):
             return None
         hashes = list(self._names.of(request)[: last // layers.hash_tokens])
         if len(hashes) * layers.hash_tokens < last:
             return None
-        tracked.offered_tokens = last
-        ends = [min(end, tokens) for end in self._window_ends(tracked)]
-        ends += [tokens, tracked.last_state]
-        return partial(blocks.offer, hashes, tokens, ends, tracked.has_returned)
+        record.offered_tokens = last
+        ends = [min(end, tokens) for end in self._window_ends(record)]
+        ends += [tokens, record.last_state]
+        return partial(blocks.offer, hashes, tokens, ends, record.has_returned)
 
     def send_due(self) -> None:
         """Sends the offers whose saves have finished."""

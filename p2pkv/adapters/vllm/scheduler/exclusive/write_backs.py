@@ -1,7 +1,7 @@
 """Starts, limits and cancels write-backs, which save blocks before vLLM evicts them.
 
 Write-backs are needed under exclusive caching, where the store may lack the blocks that vLLM has.
-``write_back_margin.py`` decides how many are due, and ``write_back_selection.py`` selects them. A
+``margin.py`` decides how many are due, and ``selection.py`` selects them. A
 write-back pins its blocks in vLLM's cache, so it may use only blocks that requests can spare,
 except at a preemption. It may delay the admission of a waiting request, and so of those behind it,
 but a running request never waits for one. ``WriteBacks.must_wait`` has the rule that ends every
@@ -22,11 +22,9 @@ from p2pkv.adapters.blocks.plans import Ageing, Run, Transfer
 from p2pkv.adapters.cache.cost_model import CostModel
 from p2pkv.adapters.exclusive.policy import Policy, is_slow
 from p2pkv.adapters.vllm import internals
-from p2pkv.adapters.vllm.scheduler.block_states import DIRTY
-from p2pkv.adapters.vllm.scheduler.saving import InFlightSaves
-from p2pkv.adapters.vllm.scheduler.tracking import RequestState
-from p2pkv.adapters.vllm.scheduler.write_back_margin import Demand
-from p2pkv.adapters.vllm.scheduler.write_back_selection import (
+from p2pkv.adapters.vllm.scheduler.exclusive.block_states import DIRTY
+from p2pkv.adapters.vllm.scheduler.exclusive.margin import Demand
+from p2pkv.adapters.vllm.scheduler.exclusive.selection import (
     STEP_BLOCKS_MAX,
     Selection,
     WriteBack,
@@ -34,6 +32,8 @@ from p2pkv.adapters.vllm.scheduler.write_back_selection import (
     companions_of,
     runs_of,
 )
+from p2pkv.adapters.vllm.scheduler.saves.in_flight import InFlightSaves
+from p2pkv.adapters.vllm.scheduler.tracking import RequestProgress
 from p2pkv.clock import SECOND_NS
 
 OUTPUT_BLOCKS = 1
@@ -77,24 +77,24 @@ class WriteBacks:
 
     def __init__(
         self,
-        late: WriteBackSelector,
+        selector: WriteBackSelector,
         policy: Policy,
         saving: InFlightSaves[Any],
         layers: LayerGroups,
         pace: CostModel,
         ageing: Ageing,
     ) -> None:
-        self._write_back_selector, self._policy, self._in_flight_saves = late, policy, saving
+        self._selector, self._policy, self._in_flight_saves = selector, policy, saving
         self._held_blocks, self._layers, self._cost_model = saving.held_blocks, layers, pace
-        self._eviction_position = ageing
-        self._running: set[RequestState] = set()
+        self._ageing = ageing
+        self._running: set[RequestProgress] = set()
         """The requests that hold blocks, including those that wait for their loads."""
-        self._prefilling: set[RequestState] = set()
+        self._prefilling: set[RequestProgress] = set()
         """Those of them that may still have prompt blocks to allocate."""
         self._in_flight: dict[int, _InFlight] = {}
         self._waiting = self._none_waiting = Demand(self._held_blocks.pool_size)
         """What the request that waits in this step needs."""
-        self._loading: dict[RequestState, int] = {}
+        self._loading: dict[RequestProgress, int] = {}
         """The blocks that become redundant when each load in flight has finished."""
         self._kept = 0
         """The blocks pinned for the write-backs of requests that finished in this step."""
@@ -105,36 +105,36 @@ class WriteBacks:
     def _blocks(self, tokens: int) -> int:
         return self._layers.blocks(tokens) * self._layers.blocks_per_block
 
-    def admitted(self, tracked: RequestState) -> None:
+    def admitted(self, progress: RequestProgress) -> None:
         self._waiting = self._none_waiting
-        self._running.add(tracked)
-        self._prefilling.add(tracked)
+        self._running.add(progress)
+        self._prefilling.add(progress)
 
-    def released(self, tracked: RequestState) -> None:
+    def released(self, progress: RequestProgress) -> None:
         """Notes that a request has finished, was preempted, or has lost its whole load."""
-        self._running.discard(tracked)
-        self._prefilling.discard(tracked)
-        self._loading.pop(tracked, None)
+        self._running.discard(progress)
+        self._prefilling.discard(progress)
+        self._loading.pop(progress, None)
 
-    def load_started(self, tracked: RequestState, blocks: int) -> None:
-        self._loading[tracked] = blocks
+    def load_started(self, progress: RequestProgress, blocks: int) -> None:
+        self._loading[progress] = blocks
 
-    def load_ended(self, tracked: RequestState) -> None:
-        self._loading.pop(tracked, None)
+    def load_ended(self, progress: RequestProgress) -> None:
+        self._loading.pop(progress, None)
 
     @property
     def _need(self) -> _Need:
         """Returns the blocks that running requests will soon allocate."""
         layers, size, unfilled = self._layers, self._layers.block_tokens, 0
-        for tracked in list(self._prefilling):
-            whole = tracked.request.num_tokens // size
-            allocated = max(tracked.computed, tracked.request.num_computed_tokens // size)
+        for progress in list(self._prefilling):
+            whole = progress.request.num_tokens // size
+            allocated = max(progress.computed, progress.request.num_computed_tokens // size)
             if allocated < whole:
                 unfilled += (whole - allocated) * layers.blocks_per_block
-                unfilled += layers.window_blocks(whole * size - tracked.hit_tokens)
-                unfilled -= layers.window_blocks(allocated * size - tracked.hit_tokens)
-            if tracked.computed >= whole:
-                self._prefilling.remove(tracked)
+                unfilled += layers.window_blocks(whole * size - progress.hit_tokens)
+                unfilled -= layers.window_blocks(allocated * size - progress.hit_tokens)
+            if progress.computed >= whole:
+                self._prefilling.remove(progress)
         return _Need(unfilled, OUTPUT_BLOCKS * layers.blocks_per_block * len(self._running))
 
     @property
@@ -155,17 +155,17 @@ class WriteBacks:
         return min(self._spare + self._need.outputs // 4 + freed, self._allowed)
 
     def _transfer(self, job: int, selection: Selection, newer: Sequence[Run] = ()) -> Transfer:
-        eviction_position = self._eviction_position._replace(
+        ageing = self._ageing._replace(
             before=newer[-1] if newer else None,
             companions=companions_of(selection),
             newer=tuple(newer),
-            unsaved=self._write_back_selector.begin_write(selection),
+            unsaved=self._selector.begin_write(selection),
         )
-        return Transfer(job, "", runs_of(selection), is_urgent=True, ageing=eviction_position)
+        return Transfer(job, "", runs_of(selection), is_urgent=True, ageing=ageing)
 
     def _start(self, write_back: WriteBack, *, is_for_preemption: bool = False) -> None:
         selection = write_back.selection
-        free = partial(self._write_back_selector.give_back, write_back)
+        free = partial(self._selector.give_back, write_back)
         job = self._in_flight_saves.hold_for_write_back(list(selection), free)
         blocks = self._held_blocks.count / self._layers.blocks_per_block
         prefill_s = blocks * (self._cost_model.cost_s(0) or 0)
@@ -185,7 +185,7 @@ class WriteBacks:
         if self._kept >= STEP_BLOCKS_MAX or not is_at_risk:
             return
         own = blocks()
-        if selection := self._write_back_selector.select(own[: max(0, self._room(len(own)))]):
+        if selection := self._selector.select(own[: max(0, self._room(len(own)))]):
             self._kept += len(selection)
             self._start(WriteBack(selection, list(reversed(selection))))
 
@@ -197,7 +197,7 @@ class WriteBacks:
         write-back and a load.
         """
         blocks = [*needed, *rest[: max(0, self._room(len(rest)))]] if self._allowed > 0 else []
-        if selection := self._write_back_selector.select(blocks):
+        if selection := self._selector.select(blocks):
             self._start(WriteBack(selection, list(reversed(selection))), is_for_preemption=True)
 
     # -- for a waiting request
@@ -209,11 +209,11 @@ class WriteBacks:
         ``written`` collects those that were tried for this request. They are tried again only
         while they are dirty, so the wait ends.
         """
-        late, in_flight = self._write_back_selector, self._in_flight.values()
+        selector, in_flight = self._selector, self._in_flight.values()
         if any(not each.write_back.selection.keys().isdisjoint(blocks) for each in in_flight):
             return WriteState.WRITING
-        dirty = set(late.states.among(blocks, DIRTY))
-        due = late.select(block for block in blocks if block in dirty or block not in written)
+        dirty = set(selector.states.among(blocks, DIRTY))
+        due = selector.select(block for block in blocks if block in dirty or block not in written)
         room = max(0, min(self._room(), STEP_BLOCKS_MAX))
         if selection := dict(islice(due.items(), room)):
             written.update(selection)
@@ -224,7 +224,7 @@ class WriteBacks:
 
     # -- in each step
 
-    def must_wait(self, tracked: RequestState, hit: Iterable[Any], requests: int) -> bool:
+    def must_wait(self, progress: RequestProgress, hit: Iterable[Any], requests: int) -> bool:
         """Returns True if a request's admission must wait for a write-back.
 
         A request waits only while something will end that wait: a write-back that is in flight or
@@ -234,23 +234,23 @@ class WriteBacks:
         ``hit`` has the blocks that the request reuses from vLLM's prefix cache, and ``requests`` is
         the number of unfinished requests.
         """
-        return self._gains_by_waiting(tracked, hit, requests - len(self._running)) and (
+        return self._gains_by_waiting(progress, hit, requests - len(self._running)) and (
             self._in_flight_saves.write_back_blocks > 0
             or any(internals.is_running(each.request) for each in self._running)
             or self._sweep(self._demand._replace(loading=0), is_idle=True)
         )
 
-    def _gains_by_waiting(self, tracked: RequestState, hit: Iterable[Any], queued: int) -> bool:
+    def _gains_by_waiting(self, progress: RequestProgress, hit: Iterable[Any], queued: int) -> bool:
         """Returns True if write-backs pin so many blocks that admitting the request would make vLLM
         preempt another, or if it would evict dirty blocks and write-backs are not too slow.
 
         Also notes the request's demand for the step's sweep, even if vLLM has no room for it yet.
         """
-        late, tokens = self._write_back_selector, tracked.request.num_tokens
-        if not (self._in_flight or late.has_dirty):
+        selector, tokens = self._selector, progress.request.num_tokens
+        if not (self._in_flight or selector.has_dirty):
             return False
-        layers, hit_tokens = self._layers, tracked.hit_tokens
-        own = (tracked.own_blocks or 0) * layers.block_tokens
+        layers, hit_tokens = self._layers, progress.hit_tokens
+        own = progress.own_tokens
         blocks = self._blocks(tokens - own)
         fits = blocks <= self._held_blocks.free
         # The hit's windows stay cached when the request moves past them, so it cannot reuse them.
@@ -269,7 +269,7 @@ class WriteBacks:
         # Room for a write-back appears when requests finish, but only if no new one takes it.
         if not self._in_flight and self._allowed <= 0:
             return False
-        return late.would_lose(self._demand)
+        return selector.would_lose(self._demand)
 
     @property
     def _demand(self) -> Demand:
@@ -285,28 +285,28 @@ class WriteBacks:
 
     def step(self, now: int, *, is_prefill: bool) -> None:
         """Starts a sweep if one is due, and cancels write-backs whose blocks requests need."""
-        late, is_exclusive = self._write_back_selector, self._policy.is_exclusive
+        selector, is_exclusive = self._selector, self._policy.is_exclusive
         since, self._timed_since = self._timed_since, None if is_prefill else now
         step_s = 0 if since is None else min(STEP_MAX_S, (now - since) / SECOND_NS)
         if is_exclusive and not self._was_exclusive:
-            late.rewind()  # Earlier sweeps skipped the candidates that were not dirty.
+            selector.rewind()  # Earlier sweeps skipped the candidates that were not dirty.
         self._was_exclusive = is_exclusive
         unsent = {save.job for save in self._in_flight_saves.planned}
         for job, in_flight in self._in_flight.items():
             self._watch(job, in_flight, 0 if job in unsent else step_s)
-        if (is_exclusive or late.has_dirty) and late.is_due(demand := self._demand):
+        if (is_exclusive or selector.has_dirty) and selector.is_due(demand := self._demand):
             self._sweep(demand)
         self._waiting, self._kept = self._none_waiting, 0
-        late.end_step()
+        selector.end_step()
 
     def _sweep(self, demand: Demand, *, is_idle: bool = False) -> bool:
         """Advances the cursor, and returns True if that has started a write-back."""
-        late, policy = self._write_back_selector, self._policy
+        selector, policy = self._selector, self._policy
         if (room := self._room()) <= 0:
             return False
         # While write-backs may be slow, half of the free blocks are left to new requests.
         room = room if policy.trusts_write_backs else room // 2
-        write_back = late.sweep(
+        write_back = selector.sweep(
             demand, room, only_redundant=not policy.is_exclusive, is_idle=is_idle
         )
         if write_back.selection:
@@ -351,8 +351,8 @@ class WriteBacks:
         The store evicts each batch before the previous, newer one. The caller must complete each
         write-back before the scheduler continues, since the blocks are not pinned.
         """
-        late, newer = self._write_back_selector, list[Run]()
-        blocks = islice(late.newest_first().items() if late.has_dirty else (), capacity)
+        selector, newer = self._selector, list[Run]()
+        blocks = islice(selector.newest_first().items() if selector.has_dirty else (), capacity)
         size = max(1, min(STEP_BLOCKS_MAX, capacity // FLUSH_BATCHES_MIN))
         while selection := dict(islice(blocks, size)):
             yield (save := self._transfer(self._in_flight_saves.job(), selection, newer))

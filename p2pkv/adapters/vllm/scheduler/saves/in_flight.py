@@ -6,8 +6,8 @@ save backlog while the engine is short of blocks. Saves are then limited to hold
 completed save.
 
 Write-backs, which save a conversation before vLLM evicts it, are exempt. A whole conversation
-takes long to save even on a fast link, so ``write_backs.py`` instead compares a write-back's
-duration with the time to recompute the held blocks.
+takes long to save even on a fast link, so ``exclusive/write_backs.py`` instead compares a
+write-back's duration with the time to recompute the held blocks.
 
 A backlog means that saves take longer than a quarter of ``cache.transfer_timeout_s``. A
 ``kv_producer`` keeps its full limit.

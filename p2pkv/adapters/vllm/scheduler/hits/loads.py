@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from p2pkv.adapters.blocks.layer_groups import LayerGroups, LayerKind
-from p2pkv.adapters.vllm.scheduler.tracking import RequestLoad, RequestState, VllmRequest
+from p2pkv.adapters.vllm.scheduler.hits.record import HitRecord, RequestLoad
+from p2pkv.adapters.vllm.scheduler.tracking import VllmRequest
 
 SHARED_PART = 4
 """A request waits for another request's load if it needs at least 1/SHARED_PART of that load."""
@@ -98,7 +99,7 @@ class InFlightLoads:
         else:
             self.take(name)
 
-    def should_wait(self, tracked: RequestState, start: int, end: int) -> bool:
+    def should_wait(self, record: HitRecord, start: int, end: int) -> bool:
         """Returns True if the request should wait, because another request is already loading the
         first of the blocks that it needs.
 
@@ -107,7 +108,7 @@ class InFlightLoads:
         """
         if not (self._shared and self._loads):
             return False
-        request, awaited = tracked.request, tracked.awaited
+        request, awaited = record.progress.request, record.awaited
         if awaited is not None and awaited.start == start:
             return self._is_running(awaited)
         for load in self._by_first.get(self._hash_behind(request, start), {}).values():
@@ -115,7 +116,7 @@ class InFlightLoads:
             is_shared = request.block_hashes[place] == load.request.block_hashes[place]
             is_usable = place.stop * self._layers.hash_tokens <= end
             if is_shared and is_usable and self._is_running(load):
-                tracked.awaited = load
+                record.awaited = load
                 return True
         return False
 

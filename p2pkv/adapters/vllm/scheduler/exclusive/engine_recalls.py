@@ -12,7 +12,7 @@ from p2pkv.adapters.exclusive.policy import Policy
 from p2pkv.adapters.exclusive.recalls import Message, Outcome, Recalls
 from p2pkv.adapters.vllm.identity.engine import EngineIdentity
 from p2pkv.adapters.vllm.internals import EngineCoreAccess
-from p2pkv.adapters.vllm.scheduler.queued_work import QueuedWork
+from p2pkv.adapters.vllm.scheduler.exclusive.queued_work import QueuedWork
 
 
 class EngineRecalls:

@@ -6,16 +6,12 @@ import math
 from collections.abc import Callable, Sequence
 
 from p2pkv.adapters.blocks.hits import Found, LookupQuery
-from p2pkv.adapters.blocks.lookups import Lookups
 from p2pkv.adapters.blocks.recalling import RecallRequester
-from p2pkv.adapters.blocks.sequence_keys import SequenceKeys
-from p2pkv.adapters.cache.cost_model import CostModel
 from p2pkv.adapters.reasons import NotLoaded
 from p2pkv.adapters.vllm import internals, patches
-from p2pkv.adapters.vllm.identity.block_names import BlockNames
-from p2pkv.adapters.vllm.options import Options
-from p2pkv.adapters.vllm.scheduler.loads import InFlightLoads
-from p2pkv.adapters.vllm.scheduler.tracking import RequestState, VllmRequest
+from p2pkv.adapters.vllm.scheduler.hits.loads import InFlightLoads
+from p2pkv.adapters.vllm.scheduler.hits.record import HitRecord
+from p2pkv.adapters.vllm.scheduler.tracking import SchedulerContext, VllmRequest
 from p2pkv.clock import SECOND_NS
 
 FINGERPRINT_PARAM, BLOCKS_PARAM = "p2pkv_fingerprint", "p2pkv_blocks"
@@ -29,35 +25,23 @@ PAUSE_PART = 0.25
 
 
 class Matcher:
-    """Computes how many tokens each request loads.
-
-    ``ConnectorScheduler`` documents the arguments, and replaces ``keys`` when the fingerprint
-    changes.
-    """
+    """Computes how many tokens each request loads."""
 
     def __init__(
         self,
-        lookups: Lookups,
+        context: SchedulerContext,
         loads: InFlightLoads,
-        options: Options,
-        keys: SequenceKeys,
-        names: BlockNames,
-        pace: CostModel,
-        *,
-        writes: bool,
         refused: Callable[[str, str], None],
         requester: RecallRequester | None = None,
     ) -> None:
-        self._requester = requester
-        self.keys = keys
-        self._lookups, self._loads, self._options = lookups, loads, options
-        self._layers, self._block = keys.layers, keys.layers.block_tokens
-        self._names, self._cost_model = names, pace
-        self._writes, self._refused = writes, refused
+        self._context, self._lookups, self._options = context, context.lookups, context.options
+        self._layers, self._block = context.layers, context.layers.block_tokens
+        self._names, self._cost_model = context.names, context.pace
+        self._loads, self._refused, self._requester = loads, refused, requester
 
     def look_ahead(
         self,
-        tracked: RequestState,
+        record: HitRecord,
         now: int,
         own: int = 0,
         *,
@@ -69,77 +53,77 @@ class Matcher:
         ``is_due`` means that the request has just arrived, and that ``own`` is an estimate.
         ``LookupQuery`` explains ``due_at``.
         """
-        if tracked.lookups.blocks is None and (chain := self._names.of(tracked.request)):
+        if record.lookups.blocks is None and (chain := self._names.of(record.progress.request)):
             if is_due and not self._layers.plain:
                 # vLLM may have evicted the window or state that its cached blocks need. That is
                 # unlikely at the end of a shared prefix, whose node should be spared the query.
-                own = self._lookups.shared_tokens(self.keys, chain, own)
-            query = self._make_query(tracked, chain, own)._replace(
-                cached_tokens=tracked.lookups.cached_tokens, due_at=due_at
+                own = self._lookups.shared_tokens(self._context.keys, chain, own)
+            query = self._make_query(record, chain, own)._replace(
+                cached_tokens=record.lookups.cached_tokens, due_at=due_at
             )
-            self._lookups.begin(tracked.lookups, query, now, is_due=is_due)
+            self._lookups.begin(record.lookups, query, now, is_due=is_due)
 
-    def _make_query(self, tracked: RequestState, chain: Sequence[bytes], own: int) -> LookupQuery:
-        request, blocks = tracked.request, self._layers.blocks
+    def _make_query(self, record: HitRecord, chain: Sequence[bytes], own: int) -> LookupQuery:
+        request, blocks = record.progress.request, self._layers.blocks
         usable, promised = self._usable(request, chain), self._promised(request)
         # For a prefill/decode handover or a retention hint, the store must also have the blocks in
         # vLLM's prefix cache, so they are queried too.
-        needs_all = bool(promised) or tracked.is_for_others
+        needs_all = bool(promised) or record.progress.is_for_others
         return LookupQuery(
             request.request_id,
-            self.keys,
+            self._context.keys,
             chain,
             usable,
             own,
             within_s=self.budget_s(request, blocks(max(0, usable - own))),
             compute_s=math.inf if needs_all else self._cost_model.budget_s(blocks(usable)),
             promised=min(promised, usable // self._block),
-            hinted_tokens=tracked.hinted_tokens if tracked.lookups.blocks is None else 0,
-            asks_all=tracked.is_for_others,
+            hinted_tokens=record.hinted_tokens if record.lookups.blocks is None else 0,
+            asks_all=record.progress.is_for_others,
             request_tokens=request.num_tokens,
-            gpu_tokens=tracked.lookups.gpu_tokens,
+            gpu_tokens=record.lookups.gpu_tokens,
         )
 
-    def matched(self, tracked: RequestState, own: int, now: int, free_tokens: int) -> int | None:
+    def matched(self, record: HitRecord, own: int, now: int, free_tokens: int) -> int | None:
         """Returns how many tokens to load after the ``own`` tokens in vLLM's prefix cache, or None
         to defer the request to a later step."""
-        request, record, blocks = tracked.request, tracked.lookups, self._layers.blocks
+        request, lookups, blocks = record.progress.request, record.lookups, self._layers.blocks
         chain = self._names.of(request)
-        usable, tracked.found, tracked.declined = self._usable(request, chain), None, None
+        usable, record.found, record.declined = self._usable(request, chain), None, None
         # Only a lookup shows which of the engine's own blocks must be saved again for others.
-        needs_lookup = own < usable or (tracked.is_for_others and own > 0 and bool(chain))
-        if not (self._may_load(tracked) and needs_lookup):
-            self.look_ahead(tracked, now, own)
+        needs_lookup = own < usable or (record.progress.is_for_others and own > 0 and bool(chain))
+        if not (self._may_load(record) and needs_lookup):
+            self.look_ahead(record, now, own)
             return 0
-        if self._loads.should_wait(tracked, own, usable):
+        if self._loads.should_wait(record, own, usable):
             return None
-        if (requester := self._requester) and requester.is_waiting(tracked, now):
+        if (requester := self._requester) and requester.is_waiting(record, now):
             self._lookups.defer(usable - own)
             return None
-        if not (record.last or record.in_flight or self._lookups.may_ask(free_tokens)):
+        if not (lookups.last or lookups.in_flight or self._lookups.may_ask(free_tokens)):
             return None  # Most requests of a long queue return here.
         if (
-            record.last
-            and (at := self._next_query_at(tracked, record.last)) is not None
+            lookups.last
+            and (at := self._next_query_at(record, lookups.last)) is not None
             and now >= at
         ):
-            record.last = None
+            lookups.last = None
         found = self._lookups.at_turn(
-            record, self._make_query(tracked, chain, own), now, free_tokens
+            lookups, self._make_query(record, chain, own), now, free_tokens
         )
-        if found is None or self._next_query_at(tracked, found) is not None:
+        if found is None or self._next_query_at(record, found) is not None:
             return None
-        if requester and requester.asks(tracked, found, own, now):
+        if requester and requester.asks(record, found, own, now):
             self._lookups.defer(usable - own)
             return None
-        tracked.found = found
+        record.found = found
         self._request_shared_state(request, found, own, usable)
         more = max(0, min(found.tokens, usable) - own)
         if not more or blocks(more) < self._options.load_blocks_min:
-            tracked.declined = NotLoaded.TOO_SHORT, blocks(more)
+            record.declined = NotLoaded.TOO_SHORT, blocks(more)
             return 0
         worth = more if self._promised(request) else self._worth(found, own, more, now)
-        tracked.declined = NotLoaded.SLOWER, blocks(more) - blocks(worth)
+        record.declined = NotLoaded.SLOWER, blocks(more) - blocks(worth)
         return worth
 
     def _worth(self, found: Found, own: int, more: int, now: int) -> int:
@@ -172,21 +156,21 @@ class Matcher:
         prompts that diverge within its own cache.
         """
         shared = min(found.full_prefix, usable)
-        if self._layers.recurrent and self._writes and shared > max(found.tokens, own):
+        if self._layers.recurrent and self._context.writes and shared > max(found.tokens, own):
             patches.keep_state_after(request, shared)
 
     def budget_s(self, request: VllmRequest, blocks: int) -> float | None:
         """Returns a load's time budget. A handover from a prefill engine has no limit (None)."""
         return None if self._promised(request) else self._cost_model.budget_s(blocks)
 
-    def _may_load(self, tracked: RequestState) -> bool:
-        request = tracked.request
+    def _may_load(self, record: HitRecord) -> bool:
+        request = record.progress.request
         if internals.skips_loads(request):
             return False  # prompt_logprobs and pooling need each token's output, which no block has
-        if tracked.loaded_at == request.num_preemptions:
+        if record.loaded_at == request.num_preemptions:
             return False
         digest = (request.kv_transfer_params or {}).get(FINGERPRINT_PARAM)
-        if digest is not None and digest != self.keys.digest:
+        if digest is not None and digest != self._context.keys.digest:
             self._refused(request.request_id, str(digest))
             return False
         return True
@@ -197,19 +181,19 @@ class Matcher:
         blocks = (request.kv_transfer_params or {}).get(BLOCKS_PARAM, 0)
         return blocks if isinstance(blocks, int) else 0
 
-    def _next_query_at(self, tracked: RequestState, found: Found) -> int | None:
+    def _next_query_at(self, record: HitRecord, found: Found) -> int | None:
         """Returns when a request that waits for another engine's saves is looked up again, or None
         if it does not wait."""
         if found.is_early:
             timeout_s = self._options.handover_timeout_s
-        elif found.is_announced and not tracked.is_allocated:
+        elif found.is_announced and not record.progress.is_allocated:
             timeout_s = ANNOUNCED_WAIT_S
         else:
             return None
-        if tracked.awaits_saves_since is None:
-            tracked.awaits_saves_since = found.asked_at
+        if record.awaits_saves_since is None:
+            record.awaits_saves_since = found.asked_at
         # A single step may outlast the wait, so there is always a lookup after the deadline.
-        since, queried_at = tracked.awaits_saves_since, found.asked_at
+        since, queried_at = record.awaits_saves_since, found.asked_at
         end = since + round(timeout_s * SECOND_NS)
         return (
             min(end, queried_at + int(PAUSE_PART * (queried_at - since)))

@@ -4,7 +4,7 @@ Under exclusive caching, a block that a request has "saved" may be in the engine
 decision that depends on this reads the block's state here, and only ``TRANSITIONS`` changes it.
 
 vLLM does not report its evictions, so a state can outlast the block's contents until somebody
-notices. That costs at most a needless save: ``write_back_selection.py`` checks the contents.
+notices. That costs at most a needless save: ``selection.py`` checks the contents.
 """
 
 from __future__ import annotations

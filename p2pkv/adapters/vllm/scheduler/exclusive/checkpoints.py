@@ -13,8 +13,15 @@ from __future__ import annotations
 from collections import OrderedDict
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
+from functools import partial
+from typing import TYPE_CHECKING
 
 from p2pkv.protocol.wire import TouchSpan
+
+if TYPE_CHECKING:
+    from p2pkv.adapters.vllm.scheduler.saves.planning import SavePlanner
+    from p2pkv.adapters.vllm.scheduler.saves.record import SaveRecord
+    from p2pkv.adapters.vllm.scheduler.tracking import SchedulerContext
 
 RECENT_TURNS = 512
 """Earlier checkpoints are kept for this many turns after a prompt has continued one."""
@@ -83,3 +90,30 @@ class Checkpoints:
 
     def forget(self) -> None:
         self._turns.clear()
+
+
+class RequestCheckpoints:
+    """Tells ``Checkpoints`` where requests have saved theirs."""
+
+    def __init__(self, context: SchedulerContext, planner: SavePlanner) -> None:
+        self._context, self._planner, self.turns = context, planner, Checkpoints()
+
+    def finished(self, record: SaveRecord, tokens: int) -> Sequence[TouchSpan]:
+        """Notes where a finishing request's first ``tokens`` have checkpoints. Returns the earlier
+        one that must age with them."""
+        context, layers, request = self._context, self._context.layers, record.request
+        if layers.plain:
+            return ()
+        ends = self._planner.prompt_ends(record) if layers.windows else [record.last_state]
+        shared = request.shared_prefix_boundary, record.parts_at
+
+        def positions(some: Iterable[int]) -> set[int]:
+            hits = (end - end % layers.hit_tokens for end in some)
+            return {hit // layers.hash_tokens for hit in hits if hit < tokens + layers.block_tokens}
+
+        spans = partial(
+            context.blocks_of(record.progress).checkpoint_spans, context.names.of(request), ends
+        )
+        prompt = request.num_prompt_tokens // layers.hash_tokens
+        own = positions([*ends, tokens] if layers.windows or record.has_output_state else ends)
+        return self.turns.finished(request.block_hashes, prompt, own, positions(shared), spans)

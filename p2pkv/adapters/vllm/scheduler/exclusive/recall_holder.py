@@ -11,8 +11,8 @@ from dataclasses import dataclass, field
 from p2pkv.adapters.blocks.layer_groups import LayerGroups
 from p2pkv.adapters.blocks.recalling import name_tokens
 from p2pkv.adapters.exclusive.recalls import AcceptedRecall, Outcome, Recall, Recalls
-from p2pkv.adapters.vllm.scheduler.write_back_selection import STEP_BLOCKS_MAX, WriteBackSelector
-from p2pkv.adapters.vllm.scheduler.write_backs import WriteBacks, WriteState
+from p2pkv.adapters.vllm.scheduler.exclusive.selection import STEP_BLOCKS_MAX, WriteBackSelector
+from p2pkv.adapters.vllm.scheduler.exclusive.write_backs import WriteBacks, WriteState
 
 
 @dataclass

@@ -63,7 +63,7 @@ from typing import Any
 
 from p2pkv.adapters.blocks.plans import Run
 from p2pkv.adapters.vllm import patches
-from p2pkv.adapters.vllm.scheduler.block_states import (
+from p2pkv.adapters.vllm.scheduler.exclusive.block_states import (
     DIRTY,
     STORED,
     UNSAVED,
@@ -71,7 +71,7 @@ from p2pkv.adapters.vllm.scheduler.block_states import (
     BlockEvent,
     BlockStates,
 )
-from p2pkv.adapters.vllm.scheduler.write_back_margin import Demand
+from p2pkv.adapters.vllm.scheduler.exclusive.margin import Demand
 from p2pkv.protocol.wire import TouchSpan
 
 STEP_BLOCKS_MAX = 2048
