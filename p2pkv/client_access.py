@@ -1,8 +1,9 @@
 """The internal client interface that engine adapters use in addition to the public API.
 
-An adapter may also read ``Client.router``, set ``Client.offers_prompts``, and pass ``PinRules`` as
-a put's ``soft_pin``. An adapter sets no other attribute of a client, and uses none of its private
-attributes. This interface may change in any release.
+Adapters import the client's internal types and helpers from here too, so ``__all__`` lists all that
+they depend on. An adapter may also read ``Client.router``, set ``Client.offers_prompts``, and pass
+``PinRules`` as a put's ``soft_pin``. An adapter sets no other attribute of a client, and uses none
+of its private attributes. This interface may change in any release.
 """
 
 from __future__ import annotations
@@ -11,14 +12,92 @@ from collections.abc import Callable, Collection, Sequence
 from typing import Any, TypeVar, cast
 
 from p2pkv import clock, ring
-from p2pkv.calls.operations.arguments import Key, encode_prefix
-from p2pkv.calls.operations.cache_reads import CacheReads
-from p2pkv.calls.operations.registered_memory import RegisteredMemory
-from p2pkv.calls.operations.routing import CallContext
+from p2pkv.calls.operations import mailboxes
+from p2pkv.calls.operations.admission_requests import PromptOffer, PromptSpan
+from p2pkv.calls.operations.arguments import OFFSET_MAX, Key, PinRules, encode_prefix
+from p2pkv.calls.operations.cache_reads import CacheReads, Unconfirmed
+from p2pkv.calls.operations.neighbourhood import (
+    NEIGHBOURS,
+    RANK_DESCRIPTORS_MAX,
+    SCHEDULER_DESCRIPTORS_MAX,
+)
+from p2pkv.calls.operations.node_reports import hosts_of, stats_of
+from p2pkv.calls.operations.piece_tables import PieceTable, is_block
+from p2pkv.calls.operations.registered_memory import (
+    DevicePool,
+    RegisteredMemory,
+    check_mapped,
+    is_place,
+)
+from p2pkv.calls.operations.removals import RemovalCursor, RemovedKeys
+from p2pkv.calls.operations.routing import (
+    ASK,
+    NOT_IN_MEMORY,
+    THERE,
+    CallContext,
+    Router,
+    RoutingTable,
+)
+from p2pkv.calls.operations.touch_requests import Prompts
+from p2pkv.calls.tensors import arrays, cuda
+from p2pkv.calls.tensors.device_buffers import COPY_STREAM, of_parts
+from p2pkv.calls.tensors.device_calls import TIMEOUT_MIN_S
+from p2pkv.calls.tensors.header import HEADER_BYTES_MAX, TensorHeader, decode, measure
 from p2pkv.calls.tensors.local_values import LocalValues
+from p2pkv.calls.tensors.page_tables import REGISTERED_BYTES_MIN, registration_limit
+from p2pkv.calls.tensors.registrar import BYTES_PER_TABLE_BYTE, ArenaRegistrar
+from p2pkv.calls.tensors.staging import Uploads, keep_stages
 from p2pkv.client import Client
 from p2pkv.protocol.requests import Operation
 from p2pkv.types import Member
+
+__all__ = [
+    "ASK",
+    "BYTES_PER_TABLE_BYTE",
+    "COPY_STREAM",
+    "HEADER_BYTES_MAX",
+    "NEIGHBOURS",
+    "NOT_IN_MEMORY",
+    "OFFSET_MAX",
+    "RANK_DESCRIPTORS_MAX",
+    "REGISTERED_BYTES_MIN",
+    "SCHEDULER_DESCRIPTORS_MAX",
+    "THERE",
+    "TIMEOUT_MIN_S",
+    "ArenaRegistrar",
+    "CacheReads",
+    "CallContext",
+    "ClientAccess",
+    "DevicePool",
+    "Key",
+    "LocalValues",
+    "PieceTable",
+    "PinRules",
+    "PromptOffer",
+    "PromptSpan",
+    "Prompts",
+    "RegisteredMemory",
+    "RemovalCursor",
+    "RemovedKeys",
+    "Router",
+    "RoutingTable",
+    "TensorHeader",
+    "Unconfirmed",
+    "Uploads",
+    "arrays",
+    "check_mapped",
+    "cuda",
+    "decode",
+    "hosts_of",
+    "is_block",
+    "is_place",
+    "keep_stages",
+    "mailboxes",
+    "measure",
+    "of_parts",
+    "registration_limit",
+    "stats_of",
+]
 
 T = TypeVar("T")
 

@@ -3,7 +3,7 @@
 from types import SimpleNamespace
 
 from p2pkv.adapters.sglang import loading
-from p2pkv.adapters.third_party import CAPABILITY, UNSHARED
+from p2pkv.adapters.wrapped_connectors import CAPABILITY, UNSHARED
 
 
 def test_a_connector_that_cannot_be_wrapped_only_misses():

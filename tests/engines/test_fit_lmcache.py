@@ -24,7 +24,7 @@ from p2pkv import Client
 from p2pkv.adapters.cache import Cache
 from p2pkv.adapters.lmcache.names import ObjectNames
 from p2pkv.adapters.placement.toucher import Toucher
-from p2pkv.adapters.third_party import SALT_MARK, UNSHARED
+from p2pkv.adapters.wrapped_connectors import SALT_MARK, UNSHARED
 from p2pkv.etcd_server import EtcdCluster
 from p2pkv.testing.waiting import wait_for
 

@@ -16,7 +16,7 @@ import pytest
 from clusters import Cluster
 
 from p2pkv import Client
-from p2pkv.adapters.third_party import SALT_MARK
+from p2pkv.adapters.wrapped_connectors import SALT_MARK
 from p2pkv.etcd_server import EtcdCluster
 from p2pkv.testing.waiting import wait_for
 

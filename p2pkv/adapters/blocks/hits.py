@@ -18,7 +18,7 @@ from p2pkv.clock import MILLISECOND_NS
 if TYPE_CHECKING:
     from p2pkv.adapters.blocks.request_blocks import RequestBlocks
     from p2pkv.adapters.blocks.sequence_keys import SequenceKeys
-    from p2pkv.calls.operations.touch_requests import Prompts
+    from p2pkv.client_access import Prompts
 
 FRESH_NS = 250 * MILLISECOND_NS
 """At this age, a lookup result is refreshed in the background. At twice this age, it is stale."""

@@ -22,8 +22,7 @@ from p2pkv.adapters.placement.directory import NOWHERE, DirectoryEntry
 from p2pkv.adapters.placement.placer import Placer
 from p2pkv.adapters.placement.search_plan import Search, SearchPlan
 from p2pkv.adapters.placement.toucher import spans_of
-from p2pkv.calls.operations.admission_requests import PromptOffer, PromptSpan
-from p2pkv.calls.operations.touch_requests import Prompts
+from p2pkv.client_access import PromptOffer, Prompts, PromptSpan
 from p2pkv.errors import P2PKVError
 from p2pkv.protocol.wire import Touching, TouchSpan
 

@@ -44,10 +44,8 @@ from p2pkv.adapters.keys import Fingerprint
 from p2pkv.adapters.nodes.circuit_breaker import Peer
 from p2pkv.adapters.nodes.hosts import ThisHost
 from p2pkv.adapters.nodes.survey import NodeSurvey
-from p2pkv.calls.operations.arguments import OFFSET_MAX, Key
-from p2pkv.calls.operations.neighbourhood import NEIGHBOURS, RANK_DESCRIPTORS_MAX
 from p2pkv.client import Client
-from p2pkv.client_access import ClientAccess
+from p2pkv.client_access import NEIGHBOURS, OFFSET_MAX, RANK_DESCRIPTORS_MAX, ClientAccess, Key
 from p2pkv.config import CacheConfig
 from p2pkv.errors import DeadlineExceeded, InvalidArgument, OutOfRange, P2PKVError, Unreachable
 from p2pkv.host.finalizers import defer_if_on_own_thread, run_in_background, watch

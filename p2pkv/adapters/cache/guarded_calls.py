@@ -15,10 +15,8 @@ from typing import Any
 from p2pkv.adapters.cache.outcomes import TROUBLE, NotAsked, outcomes_of
 from p2pkv.adapters.cache.probing import Prober
 from p2pkv.adapters.nodes.circuit_breaker import NodeState, Peer
-from p2pkv.calls.operations.arguments import Key
-from p2pkv.calls.operations.cache_reads import CacheReads, Unconfirmed
 from p2pkv.client import Client
-from p2pkv.client_access import ClientAccess
+from p2pkv.client_access import CacheReads, ClientAccess, Key, Unconfirmed
 from p2pkv.config import CacheConfig
 from p2pkv.errors import DeadlineExceeded, Indeterminate, P2PKVError, Stalled, Unreachable
 from p2pkv.types import Member

@@ -22,11 +22,8 @@ from p2pkv.adapters.cache.key_history import (
     explain_present,
     with_disk,
 )
-from p2pkv.calls.operations.arguments import Key
-from p2pkv.calls.operations.node_reports import stats_of
-from p2pkv.calls.operations.routing import CallContext
 from p2pkv.client import Client
-from p2pkv.client_access import ClientAccess
+from p2pkv.client_access import CallContext, ClientAccess, Key, stats_of
 from p2pkv.errors import P2PKVError
 from p2pkv.protocol.requests import Operation
 from p2pkv.protocol.wire import NodeStats

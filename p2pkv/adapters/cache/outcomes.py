@@ -8,7 +8,7 @@ from operator import is_
 from typing import Any
 
 from p2pkv import errors
-from p2pkv.calls.operations.arguments import Key
+from p2pkv.client_access import Key
 from p2pkv.errors import BatchError, P2PKVError
 
 TROUBLE = (

@@ -15,9 +15,8 @@ from p2pkv.adapters import logs
 from p2pkv.adapters.cache.outcomes import NotAsked, attempt, outcomes_of
 from p2pkv.adapters.failure_log import REMIND_NS, FailureLog
 from p2pkv.adapters.nodes.circuit_breaker import CircuitBreakers, NodeState, Peer
-from p2pkv.calls.operations.cache_reads import CacheReads, Unconfirmed
 from p2pkv.client import Client
-from p2pkv.client_access import ClientAccess
+from p2pkv.client_access import CacheReads, ClientAccess, Unconfirmed
 from p2pkv.config import CacheConfig
 from p2pkv.errors import P2PKVError
 

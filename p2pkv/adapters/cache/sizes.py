@@ -10,8 +10,7 @@ from contextlib import suppress
 from operator import index
 from typing import Any
 
-from p2pkv.calls.operations.piece_tables import is_block
-from p2pkv.calls.operations.registered_memory import is_place
+from p2pkv.client_access import is_block, is_place
 from p2pkv.errors import InvalidArgument
 from p2pkv.protocol.buffers import bytes_of
 

@@ -11,8 +11,8 @@ from random import SystemRandom
 from typing import cast
 
 from p2pkv.adapters.keys import PLACED, BlockKeys, Fingerprint
-from p2pkv.calls.operations.arguments import Key
 from p2pkv.client import Client
+from p2pkv.client_access import Key
 from p2pkv.errors import P2PKVError
 from p2pkv.protocol.vllm_usage import REPORT_NAMES_MAX
 from p2pkv.protocol.wire import Usage

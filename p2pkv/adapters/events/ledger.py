@@ -18,7 +18,7 @@ from collections import OrderedDict
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from itertools import filterfalse, islice
 
-from p2pkv.calls.operations.removals import RemovedKeys
+from p2pkv.client_access import RemovedKeys
 from p2pkv.clock import SECOND_NS
 from p2pkv.store.digests import key_hash
 

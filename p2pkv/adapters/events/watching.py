@@ -15,9 +15,8 @@ from random import SystemRandom
 
 from p2pkv import clock
 from p2pkv.adapters.events.ledger import SWEEP_EVERY_NS, Keys, Ledger
-from p2pkv.calls.operations.removals import RemovalCursor, RemovedKeys
 from p2pkv.client import Client
-from p2pkv.client_access import ClientAccess
+from p2pkv.client_access import ClientAccess, RemovalCursor, RemovedKeys
 from p2pkv.errors import BatchError, P2PKVError
 
 BLOCKS_MAX = 1 << 18

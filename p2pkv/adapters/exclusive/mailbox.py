@@ -19,8 +19,7 @@ from p2pkv.adapters import logs
 from p2pkv.adapters.cache import Cache
 from p2pkv.adapters.cache.job_pool import Job
 from p2pkv.adapters.exclusive.recalls import Message
-from p2pkv.calls.operations import mailboxes
-from p2pkv.client_access import ClientAccess
+from p2pkv.client_access import ClientAccess, mailboxes
 from p2pkv.errors import P2PKVError
 
 log = logs.logger(__name__)

@@ -26,8 +26,8 @@ from p2pkv.adapters import logs
 from p2pkv.adapters.failure_log import REMIND_NS, FailureLog
 from p2pkv.adapters.fingerprint.settings import differences, shown
 from p2pkv.adapters.keys import Fingerprint
-from p2pkv.calls.operations.neighbourhood import NEIGHBOURS
 from p2pkv.client import Client
+from p2pkv.client_access import NEIGHBOURS
 from p2pkv.errors import ConfigError, P2PKVError, PermissionDenied
 
 log = logs.logger(__name__)

@@ -12,7 +12,7 @@ from collections.abc import Callable
 from functools import wraps
 from typing import Any
 
-from p2pkv.adapters.third_party import CAPABILITY
+from p2pkv.adapters.wrapped_connectors import CAPABILITY
 
 
 def advertise() -> None:

@@ -15,9 +15,8 @@ from p2pkv.adapters.mooncake.codes import InvalidKey, NotSetUp, UncertainWeights
 from p2pkv.adapters.mooncake.engines import ScopeOf, as_they_are
 from p2pkv.adapters.mooncake.memory import CallerMemory
 from p2pkv.adapters.mooncake.types import ReplicateConfig, SoftPinAction
-from p2pkv.adapters.third_party import Scope
-from p2pkv.calls.operations.arguments import PinRules
-from p2pkv.calls.tensors.device_buffers import COPY_STREAM
+from p2pkv.adapters.wrapped_connectors import Scope
+from p2pkv.client_access import COPY_STREAM, PinRules
 from p2pkv.config import Limits
 from p2pkv.errors import InvalidArgument, P2PKVError
 from p2pkv.protocol.buffers import bytes_of

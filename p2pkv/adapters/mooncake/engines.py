@@ -15,7 +15,7 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from p2pkv.adapters import logs
-from p2pkv.adapters.third_party import WHY_UNMARKED, Scope, lacks_fingerprint
+from p2pkv.adapters.wrapped_connectors import WHY_UNMARKED, Scope, lacks_fingerprint
 
 log = logs.logger("p2pkv.adapters.mooncake")
 
@@ -66,7 +66,7 @@ def _only_with_fingerprint(keys: Sequence[Any]) -> Scope:
 def _scope_of_sglang(variables: dict[str, Any], *, is_linker: bool) -> Callable[[], Scope] | None:
     """``variables`` are those of the constructor of SGLang's MooncakeStore."""
     try:
-        from p2pkv.adapters.sglang.third_party import scope_of_shim
+        from p2pkv.adapters.sglang.wrapped_connectors import scope_of_shim
 
         return scope_of_shim(variables["storage_config"], is_linker=is_linker)
     except Exception:

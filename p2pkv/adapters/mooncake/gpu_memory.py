@@ -22,16 +22,21 @@ from types import SimpleNamespace
 from typing import Any, cast
 
 from p2pkv.adapters.mooncake.options import REGISTERED_VARIABLE
-from p2pkv.calls.operations.piece_tables import PieceTable
-from p2pkv.calls.operations.registered_memory import DevicePool
-from p2pkv.calls.tensors import arrays, cuda
-from p2pkv.calls.tensors.device_buffers import COPY_STREAM, of_parts
-from p2pkv.calls.tensors.header import TensorHeader
-from p2pkv.calls.tensors.page_tables import registration_limit
-from p2pkv.calls.tensors.registrar import ArenaRegistrar
-from p2pkv.calls.tensors.staging import Uploads, keep_stages
 from p2pkv.client import Client
-from p2pkv.client_access import ClientAccess
+from p2pkv.client_access import (
+    COPY_STREAM,
+    ArenaRegistrar,
+    ClientAccess,
+    DevicePool,
+    PieceTable,
+    TensorHeader,
+    Uploads,
+    arrays,
+    cuda,
+    keep_stages,
+    of_parts,
+    registration_limit,
+)
 from p2pkv.errors import DeviceError, InvalidArgument, P2PKVError
 
 CONCURRENT_CALLS = 8

@@ -11,10 +11,8 @@ from numbers import Integral
 from typing import Any
 
 from p2pkv.adapters.mooncake.gpu_memory import GpuMemory
-from p2pkv.calls.operations.piece_tables import PieceTable
-from p2pkv.calls.operations.registered_memory import RegisteredMemory, check_mapped, is_place
-from p2pkv.calls.tensors import cuda
 from p2pkv.client import Client
+from p2pkv.client_access import PieceTable, RegisteredMemory, check_mapped, cuda, is_place
 from p2pkv.errors import InvalidArgument
 from p2pkv.protocol.buffers import address_of
 

@@ -11,7 +11,7 @@ from p2pkv.adapters.mooncake.codes import codes, put_codes, sizes
 from p2pkv.adapters.mooncake.memory import Memory
 from p2pkv.adapters.mooncake.types import RangedReadSnapshot, ReplicateConfig
 from p2pkv.adapters.mooncake.values import ValueCalls
-from p2pkv.calls.tensors.device_buffers import COPY_STREAM
+from p2pkv.client_access import COPY_STREAM
 from p2pkv.errors import InvalidArgument, P2PKVError
 
 Addresses = Sequence[int]

@@ -11,9 +11,7 @@ from p2pkv.adapters.mooncake.codes import codes, put_codes
 from p2pkv.adapters.mooncake.gpu_memory import tensor_at
 from p2pkv.adapters.mooncake.sessions import SessionCalls
 from p2pkv.adapters.mooncake.types import ReplicateConfig
-from p2pkv.calls.tensors import arrays, cuda
-from p2pkv.calls.tensors.device_buffers import COPY_STREAM
-from p2pkv.calls.tensors.header import HEADER_BYTES_MAX, decode, measure
+from p2pkv.client_access import COPY_STREAM, HEADER_BYTES_MAX, arrays, cuda, decode, measure
 from p2pkv.errors import InvalidArgument, Miss, P2PKVError
 
 

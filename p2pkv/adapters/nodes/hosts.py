@@ -9,8 +9,8 @@ from typing import Any
 
 from p2pkv import ring
 from p2pkv.adapters.nodes.circuit_breaker import CircuitBreakers
-from p2pkv.calls.operations.arguments import Key
 from p2pkv.client import Client
+from p2pkv.client_access import Key
 from p2pkv.protocol.wire import NodeHost, NodeStats
 from p2pkv.transport.shared_memory import host_id, is_on_this_host
 from p2pkv.types import Member

@@ -22,11 +22,15 @@ from p2pkv.adapters import logs
 from p2pkv.adapters.nodes.hosts import ThisHost
 from p2pkv.adapters.nodes.neighbours import ranked
 from p2pkv.adapters.nodes.node_choice import MemoryReport, NodeChoice
-from p2pkv.calls.operations.neighbourhood import NEIGHBOURS
-from p2pkv.calls.operations.node_reports import hosts_of, stats_of
-from p2pkv.calls.operations.routing import CallContext, RoutingTable
 from p2pkv.client import Client
-from p2pkv.client_access import ClientAccess
+from p2pkv.client_access import (
+    NEIGHBOURS,
+    CallContext,
+    ClientAccess,
+    RoutingTable,
+    hosts_of,
+    stats_of,
+)
 from p2pkv.errors import P2PKVError
 from p2pkv.protocol.requests import Operation
 from p2pkv.protocol.wire import NodeHost, NodeStats

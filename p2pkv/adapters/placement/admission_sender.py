@@ -16,7 +16,7 @@ from p2pkv import clock
 from p2pkv.adapters import logs
 from p2pkv.adapters.cache import Cache
 from p2pkv.adapters.cache.job_pool import Job
-from p2pkv.calls.operations.admission_requests import PromptOffer
+from p2pkv.client_access import PromptOffer
 from p2pkv.errors import P2PKVError
 
 log = logs.logger(__name__)

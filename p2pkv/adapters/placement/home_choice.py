@@ -18,7 +18,7 @@ from p2pkv.adapters.placement.homes import (
     home_in,
     home_on,
 )
-from p2pkv.calls.operations.routing import RoutingTable
+from p2pkv.client_access import RoutingTable
 from p2pkv.types import Member
 
 

@@ -29,7 +29,7 @@ from p2pkv.adapters.keys import HASHED, HOME_MAX, INTERIM_HOME_MIN, OVERFLOW_HOM
 from p2pkv.adapters.nodes.node_choice import NodeChoice
 from p2pkv.adapters.placement.chains import Chain
 from p2pkv.adapters.placement.directory import NOWHERE
-from p2pkv.calls.operations.routing import RoutingTable
+from p2pkv.client_access import RoutingTable
 from p2pkv.types import Member
 
 HOMES = range(1, OVERFLOW_HOME_MIN)

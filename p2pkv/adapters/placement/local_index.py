@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from itertools import accumulate, pairwise
 
-from p2pkv.calls.operations.routing import ASK, THERE, Router
+from p2pkv.client_access import ASK, THERE, Router
 
 Span = tuple[Sequence[bytes], Sequence[bytes]]
 """The key prefix of each shard, and the hashes of blocks that have these prefixes."""

@@ -27,7 +27,7 @@ from p2pkv.adapters.placement.directory import NOWHERE, RUNS_BACK, DirectoryEntr
 from p2pkv.adapters.placement.homes import OwnHomes
 from p2pkv.adapters.placement.local_index import states_of
 from p2pkv.adapters.placement.search_plan import BlockQuery, Search, SearchPlan
-from p2pkv.calls.operations.routing import ASK, NOT_IN_MEMORY, THERE
+from p2pkv.client_access import ASK, NOT_IN_MEMORY, THERE
 from p2pkv.errors import DeadlineExceeded, P2PKVError
 
 ENTRIES_PART = 0.4

@@ -23,7 +23,7 @@ from p2pkv.adapters.cache.job_pool import Job, JoinedJobs
 from p2pkv.adapters.exclusive.policy import StoreState
 from p2pkv.adapters.keys import BlockKeys, heads_of
 from p2pkv.adapters.placement.directory import ENGINE_MAX
-from p2pkv.calls.operations.touch_requests import Prompts
+from p2pkv.client_access import Prompts
 from p2pkv.errors import DeadlineExceeded, P2PKVError
 from p2pkv.protocol.wire import Touched, Touching, TouchSpan
 from p2pkv.types import Member

@@ -11,7 +11,7 @@ from functools import partial
 
 from p2pkv.adapters.sglang.locator import PageLocator, PageSpan
 from p2pkv.adapters.sglang.pools import PoolView
-from p2pkv.calls.operations.touch_requests import Prompts
+from p2pkv.client_access import Prompts
 
 
 class PageEvictionOrder:

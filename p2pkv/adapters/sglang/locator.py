@@ -30,7 +30,7 @@ from p2pkv.adapters.sglang.identity import names, page_hash, side_by_side
 from p2pkv.adapters.sglang.options import BATCH_PAGES
 from p2pkv.adapters.sglang.prompt_admission import RankDiskAdmission
 from p2pkv.adapters.sglang.touches import RankTouches
-from p2pkv.calls.operations.admission_requests import PromptSpan
+from p2pkv.client_access import PromptSpan
 from p2pkv.protocol.wire import Touching, TouchSpan
 
 RUN_TOKENS = 1024

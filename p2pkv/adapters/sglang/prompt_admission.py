@@ -18,7 +18,7 @@ from functools import partial
 
 from p2pkv.adapters.placement.admission_sender import DiskAdmissionSender
 from p2pkv.adapters.sglang.identity import page_hash
-from p2pkv.calls.operations.admission_requests import PromptOffer, PromptSpan
+from p2pkv.client_access import PromptOffer, PromptSpan
 
 QUIET_S = 0.25
 PAGES_MAX = 4096

@@ -18,7 +18,7 @@ from functools import partial
 
 from p2pkv.adapters.placement.toucher import Toucher
 from p2pkv.adapters.sglang.prompt_admission import PAGES_MAX, QUIET_S
-from p2pkv.calls.operations.touch_requests import Prompts
+from p2pkv.client_access import Prompts
 
 GROWTH = 1.25
 """A prompt's recency is updated again once it has grown by this factor. All updates of a request

@@ -20,7 +20,7 @@ from p2pkv.adapters.keys import BlockKeys, Fingerprint, of_run
 from p2pkv.adapters.worker.finite_check import FiniteCheck
 from p2pkv.adapters.worker.pages import STAGED_BYTES, Pages, StagingBuffer
 from p2pkv.adapters.worker.registered_pages import RegisteredPages
-from p2pkv.calls.tensors import cuda
+from p2pkv.client_access import cuda
 
 
 class GroupMemory(NamedTuple):

@@ -13,8 +13,7 @@ from itertools import product
 
 from p2pkv.adapters.cache import Cache
 from p2pkv.adapters.worker.batches import LoadPart
-from p2pkv.calls.operations.piece_tables import PieceTable
-from p2pkv.client_access import ClientAccess
+from p2pkv.client_access import ClientAccess, PieceTable
 
 SLICE_BYTES = 256 << 20
 """Slices are bounded, because a call holds the GIL while it lists a slice's pieces."""

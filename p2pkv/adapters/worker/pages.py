@@ -26,8 +26,7 @@ from functools import lru_cache, partial
 from itertools import accumulate, pairwise
 from typing import Any, NamedTuple, Protocol
 
-from p2pkv.calls.operations.piece_tables import PieceTable
-from p2pkv.calls.tensors import arrays
+from p2pkv.client_access import PieceTable, arrays
 from p2pkv.errors import ConfigError
 
 DEVICES = ("cpu", "cuda")

@@ -19,8 +19,7 @@ from p2pkv.adapters.keys import placed_tag
 from p2pkv.adapters.placement.homes import home_on
 from p2pkv.adapters.worker.options import WorkerOptions
 from p2pkv.adapters.worker.pages import Extent, Pages, StagingBuffer, joined
-from p2pkv.calls.operations.piece_tables import PieceTable
-from p2pkv.calls.tensors.registrar import ArenaRegistrar
+from p2pkv.client_access import ArenaRegistrar, PieceTable
 from p2pkv.errors import P2PKVError
 
 log = logs.logger(LOG)

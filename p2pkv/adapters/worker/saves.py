@@ -28,7 +28,7 @@ from p2pkv.adapters.worker.batches import (
 )
 from p2pkv.adapters.worker.options import WorkerOptions
 from p2pkv.adapters.worker.touching import SaveToucher
-from p2pkv.calls.tensors.device_calls import TIMEOUT_MIN_S
+from p2pkv.client_access import TIMEOUT_MIN_S
 from p2pkv.errors import P2PKVError
 from p2pkv.host.thread_pool import ThreadPool, map_ahead
 

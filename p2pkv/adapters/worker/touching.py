@@ -18,7 +18,7 @@ from p2pkv.adapters.keys import BlockKeys, heads_of
 from p2pkv.adapters.placement.local_index import states_of
 from p2pkv.adapters.placement.toucher import Toucher, spans_of
 from p2pkv.adapters.worker.batches import Batcher, GroupMemory, WorkerKeys
-from p2pkv.calls.operations.routing import ASK, THERE
+from p2pkv.client_access import ASK, THERE
 from p2pkv.protocol.wire import Touching, TouchSpan
 
 LONG_PARTS = 16

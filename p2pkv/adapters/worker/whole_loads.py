@@ -17,9 +17,7 @@ from typing import Any
 
 from p2pkv.adapters.worker.batches import Buffers, LoadPart
 from p2pkv.adapters.worker.pages import TorchPages
-from p2pkv.calls.tensors import arrays, cuda
-from p2pkv.calls.tensors.local_values import LocalValues
-from p2pkv.client_access import ClientAccess
+from p2pkv.client_access import ClientAccess, LocalValues, arrays, cuda
 
 
 @dataclass

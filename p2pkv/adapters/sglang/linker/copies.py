@@ -22,7 +22,7 @@ from p2pkv.adapters.sglang.linker.memory import RankMemory
 from p2pkv.adapters.sglang.linker.options import LinkerOptions
 from p2pkv.adapters.sglang.linker.tree import Slots
 from p2pkv.adapters.worker.worker import ConnectorWorker
-from p2pkv.calls.tensors import cuda
+from p2pkv.client_access import cuda
 from p2pkv.host.thread_pool import ThreadPool
 
 log = logs.logger(LOG)

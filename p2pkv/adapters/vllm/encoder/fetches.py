@@ -19,7 +19,7 @@ from p2pkv.adapters.cache.job_pool import Job
 from p2pkv.adapters.failure_log import FailureLog
 from p2pkv.adapters.vllm.encoder.names import NamedMedium
 from p2pkv.adapters.vllm.options import EncoderOptions
-from p2pkv.calls.tensors.header import decode
+from p2pkv.client_access import decode
 from p2pkv.errors import P2PKVError, TensorMismatch
 
 log = logs.logger(LOG)

@@ -12,8 +12,7 @@ from p2pkv.adapters.blocks.tally import Tally
 from p2pkv.adapters.cache import Cache
 from p2pkv.adapters.cache.job_pool import Job
 from p2pkv.adapters.failure_log import FailureLog
-from p2pkv.calls.tensors import arrays, cuda
-from p2pkv.calls.tensors.header import decode
+from p2pkv.client_access import arrays, cuda, decode
 
 _failure_log = FailureLog(logs.logger(LOG))
 

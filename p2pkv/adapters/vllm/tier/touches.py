@@ -15,7 +15,7 @@ from functools import partial
 from p2pkv.adapters.cache import Cache
 from p2pkv.adapters.keys import HASHED, BlockKeys
 from p2pkv.adapters.placement.toucher import Toucher, spans_of
-from p2pkv.calls.operations.touch_requests import Prompts
+from p2pkv.client_access import Prompts
 from p2pkv.protocol.wire import Touching, TouchSpan
 
 

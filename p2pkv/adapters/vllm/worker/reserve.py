@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any
 from p2pkv.adapters import logs
 from p2pkv.adapters.blocks.plans import LOG
 from p2pkv.adapters.vllm import configured
-from p2pkv.calls.tensors.page_tables import REGISTERED_BYTES_MIN, registration_limit
+from p2pkv.client_access import REGISTERED_BYTES_MIN, registration_limit
 from p2pkv.errors import ConfigError, P2PKVError
 
 if TYPE_CHECKING:
@@ -39,8 +39,7 @@ def take(transfer: Mapping[str, Any], device: Any) -> None:
 
     from p2pkv.adapters.vllm.options import read
     from p2pkv.adapters.worker.buffer_plan import INDEXES_BYTES
-    from p2pkv.calls.tensors import cuda
-    from p2pkv.calls.tensors.registrar import BYTES_PER_TABLE_BYTE
+    from p2pkv.client_access import BYTES_PER_TABLE_BYTE, cuda
 
     ours = [read(options) for options in given]
     mirrors = sum(options.staging_bytes + INDEXES_BYTES for options in ours)

@@ -26,7 +26,7 @@ from p2pkv.adapters.sglang import internals
 from p2pkv.adapters.sglang.engine import Engine, EngineState
 from p2pkv.adapters.sglang.identity import Content
 from p2pkv.adapters.sglang.options import Options
-from p2pkv.adapters.third_party import SALT_MARK, UNSHARED, Scope
+from p2pkv.adapters.wrapped_connectors import SALT_MARK, UNSHARED, Scope
 from p2pkv.engine_fit.versions import importing
 
 log = logs.logger("p2pkv.adapters.sglang")

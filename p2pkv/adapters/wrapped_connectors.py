@@ -1,8 +1,8 @@
 """What the adapters share about engines that reach p2pkv through Mooncake's or LMCache's code.
 
 These *third-party connectors* build their own keys, from a model's name and the tokens. p2pkv adds
-the engine's fingerprint to them: ``vllm.third_party`` and ``sglang.third_party`` do that in the
-engine. The marks below let the shim and the LMCache adapters recognize such keys.
+the engine's fingerprint to them: ``vllm.wrapped_connectors`` and ``sglang.wrapped_connectors`` do
+that in the engine. The marks below let the shim and the LMCache adapters recognize such keys.
 
 Every vLLM engine imports this module, so its own imports are minimal.
 """

@@ -15,7 +15,12 @@ from p2pkv.adapters import logs
 from p2pkv.adapters.blocks.plans import LOG
 from p2pkv.adapters.keys import Fingerprint
 from p2pkv.adapters.options import SECTION
-from p2pkv.adapters.third_party import (
+from p2pkv.adapters.vllm import configured, internals, options, patches
+from p2pkv.adapters.vllm.identity.engine import EngineIdentity
+from p2pkv.adapters.vllm.identity.naming import BlockNaming
+from p2pkv.adapters.vllm.patches import Overlay, PatchableCore
+from p2pkv.adapters.vllm.wrapped_connectors.requests import TrackedRequest, TrackedRequests
+from p2pkv.adapters.wrapped_connectors import (
     HASH_MARK,
     SALT_MARK,
     TAG,
@@ -24,11 +29,6 @@ from p2pkv.adapters.third_party import (
     any_server_uses_p2pkv,
     is_under_shim,
 )
-from p2pkv.adapters.vllm import configured, internals, options, patches
-from p2pkv.adapters.vllm.identity.engine import EngineIdentity
-from p2pkv.adapters.vllm.identity.naming import BlockNaming
-from p2pkv.adapters.vllm.patches import Overlay, PatchableCore
-from p2pkv.adapters.vllm.third_party.requests import TrackedRequest, TrackedRequests
 from p2pkv.engine_fit.versions import importing
 
 log = logs.logger(LOG)
