@@ -38,7 +38,7 @@ These are per measured request:
 
 With --usage, p2pkv's rows also divide the capacity of engine and node, as in two_caches.py.
 With --plans, they have a checksum of the step plans and recency updates. Two checkouts with the
-same checksum have made the same decisions.
+same checksum have made the same decisions. This needs the workloads that end in _ample.
 
 The last line is JSON, with a row for each "WORKLOAD ARM". A row is empty if one of its runs has
 failed, and the exit code is then 2. Otherwise it is 1 if a block was wrong.

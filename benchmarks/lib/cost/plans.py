@@ -2,6 +2,8 @@
 
 Block ids, job numbers and keys are left out, since they depend on how long the engine took to
 start.
+Evictions and placement by host depend on real clocks. So the node must be ample, blocks are placed
+by hash, and the caching mode follows a fixed schedule.
 """
 
 from __future__ import annotations
@@ -10,8 +12,11 @@ from collections import Counter
 from typing import Any
 from zlib import crc32
 
-from p2pkv.adapters.placement.toucher import Toucher
+from p2pkv.adapters.blocks.request_blocks import RequestBlocks
+from p2pkv.adapters.exclusive.policy import Policy, State
 from p2pkv.adapters.vllm.connector import P2PKVConnector
+
+MODES, MODE_REQUESTS = (State.EXCLUSIVE, State.EXCLUSIVE, State.NO_MISSES), 40
 
 
 def _shape_of(transfer: Any) -> object:
@@ -20,9 +25,10 @@ def _shape_of(transfer: Any) -> object:
     return runs, transfer.length, transfer.is_urgent, transfer.begins_early, how
 
 
-def checksum_plans(counts: Counter[str]) -> None:
-    """Makes ``counts["plans"]`` cover each later step plan and recency update."""
-    build, send = P2PKVConnector.build_connector_meta, Toucher.send
+def checksum_plans(counts: Counter[str]) -> dict[str, Any]:
+    """Makes ``counts["plans"]`` cover each later step plan and recency update. Returns the options
+    that the connector needs."""
+    build, to_touch = P2PKVConnector.build_connector_meta, RequestBlocks.to_touch
 
     def add(*decisions: object) -> None:
         counts["plans"] = crc32(repr(decisions).encode(), counts["plans"])
@@ -33,8 +39,17 @@ def checksum_plans(counts: Counter[str]) -> None:
         add(step.total_num_scheduled_tokens, loads, saves, len(plan.cancelled))
         return metadata
 
-    def add_and_send(toucher: Any, prompts: Any, *arguments: Any, **keywords: Any) -> Any:
-        add([[(span.how, span.block_count) for span in prompt] for prompt in prompts])
-        return send(toucher, prompts, *arguments, **keywords)
+    def add_and_touch(blocks: Any, hashes: Any, *arguments: Any) -> Any:
+        add(len(hashes), *arguments)
+        return to_touch(blocks, hashes, *arguments)
 
-    P2PKVConnector.build_connector_meta, Toucher.send = build_and_add, add_and_send
+    def add_admission(policy: Any, names: Any, hit: Any, in_use: int, now_ns: int) -> None:
+        add(len(names), hit, in_use)
+        admitted(policy, names, hit, in_use, now_ns)
+
+    P2PKVConnector.build_connector_meta, RequestBlocks.to_touch = build_and_add, add_and_touch
+    admitted, Policy.admitted = Policy.admitted, add_admission
+    Policy.state = property(lambda _: MODES[counts["requests"] // MODE_REQUESTS % len(MODES)])
+    Policy.trusts_write_backs = True
+    P2PKVConnector._why_inclusive = lambda *_: ""
+    return {"placement": "hash"}

@@ -70,9 +70,9 @@ def _store_of(
     if nodes:
         if run.times_operations:
             time_operations(meter.counts, meter.held_ns)
-        if run.checks_plans:
-            checksum_plans(meter.counts)
         options = {"late_saves": False} if run.arm.kind == INCLUSIVE else {}
+        if run.checks_plans:
+            options |= checksum_plans(meter.counts)
         return connectors.P2PKV(meter, virtual, nodes, **options)
     if run.arm.kind == LAZY_OFFLOAD:
         return connectors.LazyOffload(meter, run.setup.memory_bytes)
