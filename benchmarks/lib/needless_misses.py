@@ -229,6 +229,6 @@ def hit_rate(cache: Cache, workload: Workload) -> float:
             in_engine.append(conversation)
         if len(in_engine) > workload.in_engine:
             saver.wait_for(evicted := in_engine.pop(0))
-            saver.save(evicted, cache.leading(evicted.keys), Touching.SAVED_LATE)
+            saver.save(evicted, cache.leading(evicted.keys), Touching.WRITTEN_BACK)
     saver.wait_for(None)
     return 100 * found / asked

@@ -25,7 +25,7 @@ from vllmside import (
 from p2pkv.adapters.blocks.hits import Found
 from p2pkv.adapters.blocks.layer_groups import LayerGroup, LayerGroups, LayerKind
 from p2pkv.adapters.blocks.lookups import Lookups
-from p2pkv.adapters.blocks.plans import Ageing, StepPlan, Transfer
+from p2pkv.adapters.blocks.plans import RecencyUpdate, StepPlan, Transfer
 from p2pkv.adapters.blocks.recalling import RecallRequester
 from p2pkv.adapters.blocks.tally import Tally
 from p2pkv.adapters.blocks.written_blocks import WrittenBlocks
@@ -122,7 +122,7 @@ class Engine:
         """Makes these blocks the next to be evicted, and completes their write-back."""
         self.next_evicted = [self.pool.blocks[block] for block in blocks]
         [save] = self.step().saves
-        assert save.is_late
+        assert save.is_write_back
         self.next_evicted = []
         self.report()
         return save
@@ -160,12 +160,12 @@ def test_new_blocks_are_saved_only_by_their_write_back(layers):
 def test_only_a_blocks_first_write_back_counts_as_a_miss():
     engine = Engine()
     engine.finish()
-    assert engine.write_back([3, 2]).ageing.unsaved == {2, 3}
+    assert engine.write_back([3, 2]).recency.unsaved == {2, 3}
     engine.request = request(5 * BLOCK + 1)
     engine.admit(own=4)
     engine.step(BLOCK + 1)
     engine.finish()
-    assert engine.write_back([5, 3, 2, 1, 0]).ageing.unsaved == {0, 1, 5}
+    assert engine.write_back([5, 3, 2, 1, 0]).recency.unsaved == {0, 1, 5}
 
 
 @pytest.mark.parametrize("before", [inclusive, for_others])
@@ -231,7 +231,7 @@ def with_disk(engine):
 def test_beside_a_disk_new_blocks_are_saved_immediately_but_as_redundant():
     engine = Engine(before=with_disk)
     assert engine.saved == [0, 1, 2, 3]
-    assert engine.saves[0].ageing.how is Touching.REDUNDANT
+    assert engine.saves[0].recency.how is Touching.REDUNDANT
     engine.report()
     engine.finish()
     assert engine.write_back([3, 2, 1, 0]).blocks == [0, 1, 2, 3]
@@ -526,9 +526,9 @@ def test_a_worker_reads_a_block_only_after_the_queued_steps(is_flush):
     memory.now, memory.wait_for = lambda: {0: b"computed"}, memory.blocks.update
     with mock.patch("p2pkv.adapters.worker.saves.SaveToucher") as toucher:
         worker = ConnectorWorker(store, memory, 0, Options(staging_bytes=4096), Tally())
-    runs, ageing = runs_of(chain(1), [0], 0, 1, 64), Ageing(Touching.SAVED_LATE, 1, {})
+    runs, recency = runs_of(chain(1), [0], 0, 1, 64), RecencyUpdate(Touching.WRITTEN_BACK, 1, {})
     toucher().lacking.return_value, toucher().long_blocks.return_value = runs, 100
-    plan = StepPlan(FINGERPRINT, [], [Transfer(1, "", runs, begins_early=True, ageing=ageing)])
+    plan = StepPlan(FINGERPRINT, [], [Transfer(1, "", runs, begins_early=True, recency=recency)])
     if is_flush:
         worker.write_back_now(plan, FOREVER_S)
     else:
@@ -546,7 +546,9 @@ def test_a_nan_neither_fails_a_write_back_nor_drops_its_other_conversations(is_f
         worker = ConnectorWorker(store, memory, 0, Options(staging_bytes=4096), tally, check=check)
     runs = runs_of(chain(2), [0, 1], 0, 2, 64) + runs_of(chain(2, seed=1), [2, 3], 0, 2, 64)
     toucher().lacking.return_value, toucher().long_blocks.return_value = runs, 100
-    save = Transfer(1, "", runs, begins_early=True, ageing=Ageing(Touching.SAVED_LATE, 1, {}))
+    save = Transfer(
+        1, "", runs, begins_early=True, recency=RecencyUpdate(Touching.WRITTEN_BACK, 1, {})
+    )
     if is_flush:
         assert worker.write_back_now(StepPlan(FINGERPRINT, [], [save]), FOREVER_S)
     else:
@@ -691,7 +693,7 @@ def test_a_recall_reads_no_block_before_the_step_that_computes_it():
     engine.recall()
     scheduled = {"first": first.num_tokens - 4 * BLOCK, "sibling": BLOCK + 1}
     plan = engine.scheduler.plan(scheduled, engine.all_tables.get, serves_recalls=True)
-    [write_back] = [save for save in plan.saves if save.is_late]
+    [write_back] = [save for save in plan.saves if save.is_write_back]
     assert write_back.blocks == engine.tables[0][:8]
     assert not any(save.begins_early for save in plan.saves)
 

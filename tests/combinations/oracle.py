@@ -111,7 +111,7 @@ class Oracle:
 
     def _saves_start(self, _, keys, saves):
         for save in saves:
-            what = "a write-back" if save.is_late else "a save"
+            what = "a write-back" if save.is_write_back else "a save"
             what += f" for {self.causes.pop(save.job)}" if save.job in self.causes else ""
             self.shadow.read_begins(save.job, what, self._rows(save))
             self._saves.add(save.job)

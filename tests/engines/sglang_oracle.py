@@ -327,7 +327,7 @@ class Oracle:
     def _save_ends(self, transfer: Any, failures: Any) -> None:
         with self._lock:
             self._check_unwritten(self._copies.pop(transfer.job))
-        kind = "write-backs" if transfer.is_late else "saves"
+        kind = "write-backs" if transfer.is_write_back else "saves"
         self._note("count", f"failed {kind}" if failures else kind)
 
     def _check_not_free(self) -> None:

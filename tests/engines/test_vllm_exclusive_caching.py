@@ -335,15 +335,15 @@ def serve_with_stuck_late_saves(llm, prompts):
     from p2pkv.adapters.vllm.scheduler.exclusive import write_backs
     from p2pkv.adapters.worker.saves import Saver
 
-    scheduler, save_late = core_of(llm).scheduler, Saver._save_late
+    scheduler, write_back = core_of(llm).scheduler, Saver._write_back
 
     def stuck(*arguments):
         while scheduler.running:
             time.sleep(0.001)
-        save_late(*arguments)
+        write_back(*arguments)
 
     with (
-        mock.patch.object(Saver, "_save_late", stuck),
+        mock.patch.object(Saver, "_write_back", stuck),
         mock.patch.object(write_backs, "is_slow", return_value=True),
         mock.patch.object(scheduler, "_preempt_request", wraps=scheduler._preempt_request) as spy,
     ):
@@ -541,11 +541,11 @@ def queue_behind_a_write_back(llm, by_priority):
 
     scheduler, chance = core_of(llm).scheduler, random.Random(2)
     manager, ours = scheduler.kv_cache_manager, next(_our_connectors(scheduler.connector))
-    may_end, save_late = threading.Event(), Saver._save_late
+    may_end, write_back = threading.Event(), Saver._write_back
     running = add(llm, [4, 5], tokens=2 * BLOCK + 8, priority=by_priority * 2)
     step_until(llm, lambda: running.num_output_tokens)
     with (
-        mock.patch.object(Saver, "_save_late", lambda *a: may_end.wait(120) and save_late(*a)),
+        mock.patch.object(Saver, "_write_back", lambda *a: may_end.wait(120) and write_back(*a)),
         mock.patch.object(write_backs, "is_slow", return_value=False),
         mock.patch.object(manager, "get_computed_blocks", wraps=manager.get_computed_blocks) as spy,
     ):

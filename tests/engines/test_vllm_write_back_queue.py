@@ -8,7 +8,7 @@ import pytest
 from vllmside import BLOCK, FULL, PLAIN, Request, request
 
 from p2pkv.adapters.blocks.layer_groups import LayerGroup, LayerGroups, LayerKind
-from p2pkv.adapters.blocks.plans import Ageing, Run
+from p2pkv.adapters.blocks.plans import RecencyUpdate, Run
 from p2pkv.adapters.cache.cost_model import CostModel
 from p2pkv.adapters.exclusive.policy import Policy, StoreState
 from p2pkv.adapters.vllm.scheduler.exclusive.margin import Demand
@@ -106,8 +106,8 @@ def test_a_sweep_does_not_write_back_more_for_a_hit_that_is_far_from_eviction():
 
 def write_backs_of(cache, layers=PLAIN):
     saving, policy = InFlightSaves(cache.held), Policy(cache.held.pool_size * BLOCK, BLOCK)
-    policy.store, ageing = StoreState.FULL, Ageing(Touching.SAVED_LATE, 1, {})
-    return WriteBacks(cache.late, policy, saving, layers, CostModel(), ageing), saving
+    policy.store, recency = StoreState.FULL, RecencyUpdate(Touching.WRITTEN_BACK, 1, {})
+    return WriteBacks(cache.late, policy, saving, layers, CostModel(), recency), saving
 
 
 def with_status(status, blocks, computed=0):

@@ -22,7 +22,7 @@ from keyside import NEW, key_file
 from vllmside import FINGERPRINT
 
 from p2pkv import Client
-from p2pkv.adapters.blocks.plans import Ageing, StepPlan
+from p2pkv.adapters.blocks.plans import RecencyUpdate, StepPlan
 from p2pkv.adapters.cache import Cache, CacheConfig
 from p2pkv.client_access import ClientAccess
 from p2pkv.etcd_server import EtcdCluster
@@ -105,8 +105,8 @@ def test_a_write_back_saves_only_missing_blocks_and_respects_its_deadline(cache:
         rank.save()
         copied_values(rank)
         cache.client.batch_delete([key for keys in rank.keys for key in keys[2:]])
-        ageing = Ageing(engine=1, how=Touching.USED, shards={0: range(SHARDS)}, before=None)
-        plan = StepPlan(FINGERPRINT, [], [rank._transfers(SAVED)[0]._replace(ageing=ageing)])
+        recency = RecencyUpdate(engine=1, how=Touching.USED, shards={0: range(SHARDS)}, before=None)
+        plan = StepPlan(FINGERPRINT, [], [rank._transfers(SAVED)[0]._replace(recency=recency)])
         assert not rank.worker.write_back_now(plan, 0)
         assert rank.worker.write_back_now(plan, 60)
         assert copied_values(rank) == (BLOCKS - 2) * SHARDS

@@ -127,7 +127,7 @@ def test_a_shared_block_never_becomes_redundant_but_its_successor_does(kv, how, 
     assert kv.stats.redundant_bytes == 0
 
 
-@pytest.mark.parametrize(("how", "redundant"), [(Touching.SAVED_LATE, 1), (Touching.SHARED, 0)])
+@pytest.mark.parametrize(("how", "redundant"), [(Touching.WRITTEN_BACK, 1), (Touching.SHARED, 0)])
 def test_an_engine_takes_a_block_unless_another_cannot_recall_it(kv, how, redundant):
     kv.fill([b"a00"])
     touch(kv, span(b"a", 1), engine=ONE)

@@ -55,7 +55,7 @@ OPERATIONS = {
         "vllm.scheduler.exclusive.selection:WriteBackSelector.add",
         "vllm.scheduler.exclusive.selection:WriteBackSelector.give_back",
     ],
-    "write-back: put": ["worker.saves:Saver._save_late"],
+    "write-back: put": ["worker.saves:Saver._write_back"],
     "finish": ["vllm.connector:P2PKVConnector.request_finished_all_groups"],
     "step: plan, results": [
         "vllm.connector:P2PKVConnector.build_connector_meta",

@@ -20,8 +20,13 @@ MODES, MODE_REQUESTS = (State.EXCLUSIVE, State.EXCLUSIVE, State.NO_MISSES), 40
 
 
 def _shape_of(transfer: Any) -> object:
-    runs, ageing = [(run.group, len(run.blocks)) for run in transfer.runs], transfer.ageing
-    how = ageing and (ageing.how, bool(ageing.before), len(ageing.companions), len(ageing.unsaved))
+    runs, recency = [(run.group, len(run.blocks)) for run in transfer.runs], transfer.recency
+    how = recency and (
+        recency.how,
+        bool(recency.before),
+        len(recency.companions),
+        len(recency.unsaved),
+    )
     return runs, transfer.length, transfer.is_urgent, transfer.begins_early, how
 
 

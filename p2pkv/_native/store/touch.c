@@ -39,7 +39,7 @@ static bool is_only_engine(Store *store, uint32_t id, const struct p2pkv_touches
 
 static void move(Store *store, struct p2pkv_touches *touches, uint32_t id) {
     struct record *record = &store->records[id];
-    if (touches->how == P2PKV_TOUCH_SAVED_LATE && !header_of(store, id)->engine)
+    if (touches->how == P2PKV_TOUCH_WRITTEN_BACK && !header_of(store, id)->engine)
         curve_note(store, id, USE_NO_MISS);
     bool is_cached = touches->how == P2PKV_TOUCH_REDUNDANT || touches->how == P2PKV_TOUCH_TAKEN;
     bool may_go = is_only_engine(store, id, touches) && is_cached;

@@ -30,11 +30,11 @@ class Run(NamedTuple):
     home: int = HASHED
 
 
-class Ageing(NamedTuple):
+class RecencyUpdate(NamedTuple):
     """Describes where a save's blocks go in the store's eviction order."""
 
     how: Touching
-    """The kind of recency update. SAVED_LATE marks a write-back, which skips stored blocks."""
+    """The kind of recency update. WRITTEN_BACK marks a write-back, which skips stored blocks."""
     engine: int
     shards: Mapping[int, Sequence[int]]
     """The shard numbers of all ranks, by layer group. Unlisted groups get no recency update."""
@@ -62,15 +62,15 @@ class Transfer(NamedTuple):
     """The time that computing each block took, which the store uses as its eviction cost."""
     length: int = 1
     """A load's length, or a save's end position, in units of ``LayerGroups.block_tokens``."""
-    ageing: Ageing | None = None
+    recency: RecencyUpdate | None = None
     is_urgent: bool = False
     """True if a request may be waiting for a save, so that it should begin as early as is safe."""
     begins_early: bool = False
     """True if a save begins before its step's forward pass. Only ``UnwrittenBlocks`` sets this."""
 
     @property
-    def is_late(self) -> bool:
-        return self.ageing is not None and self.ageing.how is Touching.SAVED_LATE
+    def is_write_back(self) -> bool:
+        return self.recency is not None and self.recency.how is Touching.WRITTEN_BACK
 
     @property
     def blocks(self) -> list[int]:

@@ -111,7 +111,7 @@ class Saver:
         runs = [run for run in planned.runs if self._batcher.saved_parts[run.group]]
         blocks = len(self._batcher.blocks(runs))
         own = planned._replace(runs=runs)
-        return QueuedSave(keys, own, blocks, marker, time.perf_counter(), planned.is_late)
+        return QueuedSave(keys, own, blocks, marker, time.perf_counter(), planned.is_write_back)
 
     def write_back_now(self, keys: WorkerKeys, planned: Transfer, timeout_s: float) -> bool:
         """Runs a write-back on this thread, and returns True if it has succeeded."""
@@ -120,7 +120,7 @@ class Saver:
         if save.blocks and self._toucher.has_newer(keys, planned, timeout_s):
             with self._batcher.beside_engine():
                 self._wait_for_engine(save)
-                self._save_late(save, stored)
+                self._write_back(save, stored)
         return not _has_failed(save, _reasons(save, set(save.transfer.blocks) - stored))
 
     def close(self) -> None:
@@ -140,14 +140,14 @@ class Saver:
         with self._lock:
             for oldest in self._in_flight.values():
                 if not oldest.is_write_back:
-                    self._saved.is_behind |= self._is_late(oldest)
+                    self._saved.is_behind |= self._is_backlogged(oldest)
                     break
             if not (self._saved.counts or self._saved.is_behind):
                 return None
             saved, self._saved = self._saved, SavesDone({})
         return saved
 
-    def _is_late(self, save: QueuedSave) -> bool:
+    def _is_backlogged(self, save: QueuedSave) -> bool:
         return save.marker is None and time.perf_counter() - save.ready_at > self._behind_s
 
     def _submit(self, save: QueuedSave) -> None:
@@ -173,7 +173,7 @@ class Saver:
             with self._batcher.beside_engine():
                 self._wait_for_engine(first)
                 if first.is_write_back:
-                    self._save_late(first, stored)
+                    self._write_back(first, stored)
                 else:
                     self._save(saves, stored)
         finally:
@@ -217,12 +217,12 @@ class Saver:
         reason = NotSaved.TOO_SLOW if why == CANCELLED else NotSaved.QUEUE_FULL
         self._save_ended(save, [reason] * save.blocks)
 
-    def _save_late(self, save: QueuedSave, stored: set[int]) -> None:
+    def _write_back(self, save: QueuedSave, stored: set[int]) -> None:
         """Runs a write-back: stores the missing blocks, then updates the recency of all its
         blocks."""
         whole = save.transfer
         runs = self._toucher.lacking(save.keys, whole, save.left_s)
-        lacking = whole._replace(runs=runs, ageing=None)
+        lacking = whole._replace(runs=runs, recency=None)
         stored |= set(whole.blocks).difference(lacking.blocks)
         if lacking.runs:
             present, save.transfer = len(stored), lacking
@@ -369,7 +369,7 @@ class Saver:
             self._tally.add(save_failed_blocks=failed.count(reason))
         with self._lock:
             self._in_flight.pop(job, None)
-            self._saved.is_behind |= not save.is_write_back and self._is_late(save)
+            self._saved.is_behind |= not save.is_write_back and self._is_backlogged(save)
             self._saved.counts[job] += 1
             if _has_failed(save, failed):
                 self._saved.failed.add(job)

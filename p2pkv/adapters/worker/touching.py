@@ -12,7 +12,7 @@ import sys
 from collections.abc import Collection, Container, Iterable, Iterator, Sequence
 from itertools import compress, groupby
 
-from p2pkv.adapters.blocks.plans import Ageing, Run, Transfer
+from p2pkv.adapters.blocks.plans import RecencyUpdate, Run, Transfer
 from p2pkv.adapters.cache import Cache
 from p2pkv.adapters.keys import BlockKeys, heads_of
 from p2pkv.adapters.placement.local_index import states_of
@@ -38,17 +38,17 @@ class SaveToucher:
 
     def long_blocks(self, save: Transfer) -> int:
         """Returns the number of blocks that fill 1/LONG_PARTS of the smallest node's memory."""
-        if save.ageing is None or not save.runs or save.runs[0].group not in save.ageing.shards:
+        if save.recency is None or not save.runs or save.runs[0].group not in save.recency.shards:
             return sys.maxsize
         group = save.runs[0].group
-        block_bytes = self._shard_bytes[group] * len(save.ageing.shards[group])
+        block_bytes = self._shard_bytes[group] * len(save.recency.shards[group])
         node_bytes = min(self._cache.survey.choice.sizes.values(), default=sys.maxsize)
         return max(1, int(node_bytes / LONG_PARTS / max(1, block_bytes)))
 
     def lacking(self, keys: WorkerKeys, save: Transfer, timeout: float) -> list[Run]:
         """Marks a write-back's blocks as used, and returns the runs that the store lacks."""
-        assert save.ageing is not None
-        spans = [*_anchor(keys, save.ageing, save.ageing.before), *save.ageing.companions]
+        assert save.recency is not None
+        spans = [*_anchor(keys, save.recency, save.recency.before), *save.recency.companions]
         others = sum(span.block_count for span in spans)
         own = [(run, self._saved_shards(keys, run)) for run in save.runs]
         in_index = [(heads_of(shards, run.first, run.home), run.hashes) for run, shards in own]
@@ -57,7 +57,7 @@ class SaveToucher:
             return list(save.runs)  # Usually all were evicted, which needs no message.
         for run, shards in own:
             spans += spans_of(shards, run.first, run.hashes, run.home, Touching.USED)
-        found = iter(self._toucher.send([spans], save.ageing.engine, timeout)[others:])
+        found = iter(self._toucher.send([spans], save.recency.engine, timeout)[others:])
         runs = (_some(run, [not next(found) for _ in run.blocks]) for run in save.runs)
         return [run for run in runs if run.blocks]
 
@@ -67,7 +67,7 @@ class SaveToucher:
 
     def has_newer(self, keys: WorkerKeys, save: Transfer, timeout: float) -> bool:
         """Returns True if the store still has the earlier batches of a flush."""
-        eviction_position = save.ageing
+        eviction_position = save.recency
         assert eviction_position is not None
         spans = [
             span
@@ -87,7 +87,7 @@ class SaveToucher:
         chose."""
         engine, prompts = 0, []
         for save in saves if blocks else ():
-            if (eviction_position := save.ageing) is None or not save.runs:
+            if (eviction_position := save.recency) is None or not save.runs:
                 continue
             if eviction_position.how is not Touching.USED or save.length >= self.long_blocks(save):
                 engine = eviction_position.engine
@@ -108,8 +108,8 @@ def _spans(keys: WorkerKeys, save: Transfer, blocks: Container[int]) -> Iterator
     It covers the shards of all ranks, so the last rank to finish leaves each block's shards
     adjacent in the eviction order.
     """
-    assert save.ageing is not None
-    eviction_position, before, has_begun = save.ageing, save.ageing.before, False
+    assert save.recency is not None
+    eviction_position, before, has_begun = save.recency, save.recency.before, False
     for run in (run for run in save.runs if run.group in eviction_position.shards):
         picked = [block in blocks for block in run.blocks]
         if not has_begun:
@@ -126,7 +126,9 @@ def _spans(keys: WorkerKeys, save: Transfer, blocks: Container[int]) -> Iterator
             yield from spans_of(shards, run.first, some.hashes[start:stop], run.home, how)
 
 
-def _anchor(keys: WorkerKeys, eviction_position: Ageing, before: Run | None) -> Iterator[TouchSpan]:
+def _anchor(
+    keys: WorkerKeys, eviction_position: RecencyUpdate, before: Run | None
+) -> Iterator[TouchSpan]:
     if before:
         shards = keys.of_shards(eviction_position.shards[before.group])
         yield from spans_of(shards, before.first, before.hashes, before.home, Touching.BEFORE)

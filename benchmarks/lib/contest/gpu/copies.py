@@ -14,7 +14,7 @@ from contextlib import contextmanager
 import torch
 
 from lib.compare.processes import StoreFailed
-from p2pkv.adapters.blocks.plans import Ageing, Run, StepPlan, Transfer
+from p2pkv.adapters.blocks.plans import RecencyUpdate, Run, StepPlan, Transfer
 from p2pkv.adapters.blocks.tally import Tally
 from p2pkv.adapters.cache import Cache
 from p2pkv.adapters.keys import BlockKeys, Fingerprint, side_by_side
@@ -110,8 +110,8 @@ class Blocks:
         blocks, length = [2 * place + offset for place in self._places], OPTIONS.blocks_per_group
         parts = [slice(first, first + length) for first in range(0, self._count, length)]
         runs = [Run(self._hashes[part][0], self._hashes[part], blocks[part]) for part in parts]
-        ageing = Ageing(Touching.USED, engine=1, shards={0: range(model.KV_HEADS)})
-        return [Transfer(1, "request", runs, length=self._count, ageing=ageing)]
+        recency = RecencyUpdate(Touching.USED, engine=1, shards={0: range(model.KV_HEADS)})
+        return [Transfer(1, "request", runs, length=self._count, recency=recency)]
 
     def _rate(self, start: Callable[[StepPlan], None], plan: StepPlan, counter: str) -> float:
         seconds = _seconds(lambda: (start(plan), self.worker.settle(TIMEOUT_S)))

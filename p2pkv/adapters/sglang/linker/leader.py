@@ -16,7 +16,7 @@ from p2pkv.adapters import logs
 from p2pkv.adapters.blocks.hits import Found, LookupQuery
 from p2pkv.adapters.blocks.layer_groups import LayerGroup, LayerGroups
 from p2pkv.adapters.blocks.lookups import Lookups
-from p2pkv.adapters.blocks.plans import LOG, Ageing, Run, Transfer
+from p2pkv.adapters.blocks.plans import LOG, RecencyUpdate, Run, Transfer
 from p2pkv.adapters.blocks.recalling import RecallRequester
 from p2pkv.adapters.blocks.request_blocks import RequestBlocks
 from p2pkv.adapters.blocks.sequence_keys import SequenceKeys
@@ -295,16 +295,16 @@ class Leader:
         if blocks is None:
             return []
         shards = {group.number: self.keys.shard_numbers(group) for group in self._layers.groups}
-        late = Ageing(Touching.SAVED_LATE, self.toucher.engine, shards, before)
+        late = RecencyUpdate(Touching.WRITTEN_BACK, self.toucher.engine, shards, before)
         for group, names in zip(self._layers.groups, save.names, strict=True):
             if not save.is_write_back:
                 names = blocks.without_home(group, names) if group.number else save.new
             blocks.choose_homes(group, hashes, blocks.without_home(group, names))
             if runs := _runs(blocks, group, hashes, names):
                 cost_s = self._cache.pace.measured_s
-                ageing = late if save.is_write_back else None
+                recency = late if save.is_write_back else None
                 job = next(self._jobs)
-                transfers.append(Transfer(job, str(job), runs, None, cost_s, len(hashes), ageing))
+                transfers.append(Transfer(job, str(job), runs, None, cost_s, len(hashes), recency))
         return transfers
 
     def saved(self, save: Save, *, has_failed: bool) -> None:

@@ -24,7 +24,7 @@ from itertools import chain
 from typing import Any
 
 from p2pkv.adapters.blocks.hits import Found
-from p2pkv.adapters.blocks.plans import Ageing, Run, Transfer
+from p2pkv.adapters.blocks.plans import RecencyUpdate, Run, Transfer
 from p2pkv.adapters.exclusive.policy import Hit
 from p2pkv.adapters.exclusive.recalls import Outcome
 from p2pkv.adapters.vllm.scheduler.exclusive.block_states import ONLY_IN_ENGINE, BlockEvent
@@ -57,9 +57,9 @@ class ExclusiveCaching(InclusiveCaching):
         self.policy.capacity = lambda: toucher.capacity
         selector = self._selector = WriteBackSelector(pool)
         self._states = selector.states
-        ageing = Ageing(Touching.SAVED_LATE, toucher.engine, context.shards)
+        recency = RecencyUpdate(Touching.WRITTEN_BACK, toucher.engine, context.shards)
         write_backs = self.write_backs = WriteBacks(
-            selector, self.policy, saves.in_flight, layers, context.pace, ageing
+            selector, self.policy, saves.in_flight, layers, context.pace, recency
         )
         self._candidates = Candidates(context, saves.planner, selector, toucher)
         self._split_hits = SplitHits(layers, pool, self._checkpoints.turns, write_backs)

@@ -18,7 +18,7 @@ from itertools import islice
 from typing import Any, NamedTuple
 
 from p2pkv.adapters.blocks.layer_groups import LayerGroups
-from p2pkv.adapters.blocks.plans import Ageing, Run, Transfer
+from p2pkv.adapters.blocks.plans import RecencyUpdate, Run, Transfer
 from p2pkv.adapters.cache.cost_model import CostModel
 from p2pkv.adapters.exclusive.policy import Policy, is_slow
 from p2pkv.adapters.vllm import internals
@@ -72,7 +72,7 @@ class _InFlight:
 
 
 class WriteBacks:
-    """Starts, limits and cancels write-backs. ``ageing`` is the template for their recency
+    """Starts, limits and cancels write-backs. ``recency`` is the template for their recency
     updates."""
 
     def __init__(
@@ -82,11 +82,11 @@ class WriteBacks:
         saving: InFlightSaves[Any],
         layers: LayerGroups,
         pace: CostModel,
-        ageing: Ageing,
+        recency: RecencyUpdate,
     ) -> None:
         self._selector, self._policy, self._in_flight_saves = selector, policy, saving
         self._held_blocks, self._layers, self._cost_model = saving.held_blocks, layers, pace
-        self._ageing = ageing
+        self._recency = recency
         self._running: set[RequestProgress] = set()
         """The requests that hold blocks, including those that wait for their loads."""
         self._prefilling: set[RequestProgress] = set()
@@ -155,13 +155,13 @@ class WriteBacks:
         return min(self._spare + self._need.outputs // 4 + freed, self._allowed)
 
     def _transfer(self, job: int, selection: Selection, newer: Sequence[Run] = ()) -> Transfer:
-        ageing = self._ageing._replace(
+        recency = self._recency._replace(
             before=newer[-1] if newer else None,
             companions=companions_of(selection),
             newer=tuple(newer),
             unsaved=self._selector.begin_write(selection),
         )
-        return Transfer(job, "", runs_of(selection), is_urgent=True, ageing=ageing)
+        return Transfer(job, "", runs_of(selection), is_urgent=True, recency=recency)
 
     def _start(self, write_back: WriteBack, *, is_for_preemption: bool = False) -> None:
         selection = write_back.selection

@@ -24,7 +24,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence, Set
 from typing import Any
 
 from p2pkv.adapters.blocks.layer_groups import Held, LayerGroup, LayerKind, Needed
-from p2pkv.adapters.blocks.plans import Ageing, Run, Transfer
+from p2pkv.adapters.blocks.plans import RecencyUpdate, Run, Transfer
 from p2pkv.adapters.blocks.request_blocks import RequestBlocks
 from p2pkv.adapters.reasons import NotSaved
 from p2pkv.adapters.vllm.scheduler.saves.in_flight import InFlightSaves
@@ -67,7 +67,9 @@ class SavePlanner:
         self._block, self._windows = context.layers.block_tokens, context.layers.windows
         self._held_blocks, self._cost_model = context.held_blocks, context.pace
         self._origins, self._in_flight_saves = origins, saving
-        self._used = None if engine is None else Ageing(Touching.USED, engine, context.shards)
+        self._used = (
+            None if engine is None else RecencyUpdate(Touching.USED, engine, context.shards)
+        )
         self._homes: dict[int, int] = {}
         """Where each of the engine's blocks was last saved as a full block."""
         self.unsaved: Counter[NotSaved] = Counter()
@@ -425,18 +427,18 @@ class SavePlanner:
                 # stored last.
                 first = self._layers.groups[0].number
                 save.runs.sort(key=lambda run: run.group == first)
-            ageing = self._ageing_of(record, start, next(iter(wanted[0][1])))
-            save = save._replace(is_urgent=is_urgent, length=stop, ageing=ageing)
+            recency = self._recency_of(record, start, next(iter(wanted[0][1])))
+            save = save._replace(is_urgent=is_urgent, length=stop, recency=recency)
             self._in_flight_saves.add(save, note)
             for run in save.runs:
                 self._homes.update(dict.fromkeys(run.blocks, run.home))
 
-    def _ageing_of(self, record: SaveRecord, start: int, first: int) -> Ageing | None:
+    def _recency_of(self, record: SaveRecord, start: int, first: int) -> RecencyUpdate | None:
         """Returns the recency update for a save of blocks from position ``start`` on, of which
         ``first`` is the first that the store lacks. None is for no update."""
         if (used := self._used) and start in record.redundant and not record.deferred:
             full = {group.number: used.shards[group.number] for group in self._layers.full}
-            return Ageing(Touching.REDUNDANT, used.engine, full)
+            return RecencyUpdate(Touching.REDUNDANT, used.engine, full)
         if not (used and self._layers.names_are_blocks):
             return None
         before = self._blocks_of(record).run_before(self._names.of(record.request), first)
