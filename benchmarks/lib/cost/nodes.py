@@ -36,7 +36,8 @@ def start(stack: ExitStack, run: Run, log: Path) -> Address:
         nodes.append(cluster.add_node(host="there", published_index=False, **common))
     cluster.wait_settled(timeout_s=2 * TIMEOUT_S)
     size = min(VALUE_BYTES, BLOCK_TOKENS * WORKLOADS[run.workload].token_bytes)
-    _fill(cluster, len(nodes) * (memory_bytes // (BATCH_VALUES * size) + 1), size)
+    if not run.checks_plans:  # A full node would evict redundant blocks.
+        _fill(cluster, len(nodes) * (memory_bytes // (BATCH_VALUES * size) + 1), size)
     return Address(cluster.name, list(cluster.etcd.endpoints), [node.pid for node in nodes])
 
 
