@@ -11,7 +11,6 @@ import sys
 import threading
 from collections import Counter
 from functools import cache
-from importlib import import_module
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -73,7 +72,7 @@ def shrink_limits() -> None:
     """Scales the connector's limits to the shrunken prompts. Call it once, before ``start_llm``."""
     # The result of a lookup lasts as long as for the prompt that the shrunken one stands for.
     # Release 0.12, which benchmarks compare with, has this module among the scheduler's.
-    hits = getattr(scheduler, "hits", None) or import_module("p2pkv.adapters.blocks.hits")
+    hits = sys.modules.get("p2pkv.adapters.blocks.hits") or scheduler.hits
     hits.FRESH_TOKENS //= TRACE_BLOCK_TOKENS // BLOCK_TOKENS
     # A step examines as many tokens of free blocks as in the real engine.
     for name, module in list(sys.modules.items()):  # Several modules import the limit.
