@@ -31,11 +31,13 @@ from p2pkv.adapters.cache.cost_model import LOAD_KEPT_NS, CostModel
 from p2pkv.adapters.keys import BlockKeys
 from p2pkv.adapters.vllm.options import Options
 from p2pkv.adapters.vllm.scheduler.held_blocks import HeldBlocks
+from p2pkv.adapters.vllm.scheduler.hits.matching import ANNOUNCED_WAIT_S
 from p2pkv.adapters.vllm.scheduler.hits.waiting import NEXT_IN_LINE
 from p2pkv.adapters.vllm.scheduler.saves.in_flight import LACK_STEPS, InFlightSaves
 from p2pkv.adapters.vllm.scheduler.saves.planning import RUN_BLOCKS
 from p2pkv.adapters.vllm.unwritten_blocks import UnwrittenBlocks
 from p2pkv.adapters.worker.worker import ConnectorWorker
+from p2pkv.clock import seconds
 from p2pkv.errors import DeadlineExceeded
 from p2pkv.testing.waiting import wait_for
 
@@ -392,6 +394,37 @@ def test_output_is_saved_in_runs_and_when_the_request_ends():
     assert [save.begins_early for save in saves] == [False, False, False, True]
     assert [h for save in saves for run in save.runs for h in run.hashes] == asking.block_hashes
     assert not any(engine.pool.held)
+
+
+@pytest.mark.parametrize(("pinned", "saved"), [(60, [5]), (75, [])])
+def test_a_finished_outputs_last_blocks_may_use_a_reserve_beyond_the_share_of_saves(pinned, saved):
+    engine = Engine(pool=100)  # Saves may pin half of it.
+    asking, other = engine.admit(prompt(3)), engine.admit(prompt(pinned, 1))
+    engine.generate(5 * BLOCK, asking)
+    assert sizes(engine.step(other).saves) == [pinned]
+    engine.end(other)
+    unsaved = engine.admit(prompt(2, 2))
+    assert not engine.step(unsaved).saves
+    engine.end(unsaved)
+    engine.end(asking)
+    assert sizes(engine.step().saves) == saved
+
+
+@pytest.mark.parametrize("ends", [True, False])
+def test_a_turn_that_loads_waits_briefly_for_the_save_of_its_last_answer(ends):
+    engine = Engine()
+    earlier = engine.admit(prompt(3))
+    engine.generate(5 * BLOCK, earlier)
+    engine.put(chain(3))
+    engine.end(earlier)
+    saves, following = engine.step().saves, prompt(10, name="next")
+    assert engine.matched(following) is None
+    if ends:
+        engine.put(chain(8))
+        engine.report(saves)
+    engine.now += 1 if ends else seconds(ANNOUNCED_WAIT_S)
+    engine.step()
+    assert engine.matched(following) == (8 if ends else 3) * BLOCK
 
 
 def test_output_that_will_reach_max_tokens_is_saved_before_the_request_ends():

@@ -63,7 +63,7 @@ class Engine:
         self.placer = Placer(cache, by_host=True, repairs=True)
         self.lookups = Lookups(cache, 0.0, self.tally, self.placer)
         parts = Options.read({}), self.layers, BlockNames(BLOCK), cache.pace, self.lookups
-        self.matcher = Matcher(SchedulerContext(*parts, None, self.keys), None, None)
+        self.matcher = Matcher(SchedulerContext(*parts, None, self.keys), None, None, None)
 
     def begin(self, names, own=0, hinted=0, **fields):
         """Returns the lookup of a request that has just arrived."""

@@ -33,12 +33,14 @@ NO_NAME = b"\0"
 
 
 class StoreHits:
-    """``new_job`` numbers a transfer. ``ConnectorScheduler`` documents the other arguments."""
+    """``new_job`` numbers a transfer, and ``is_being_saved`` tells whether a save begins at the
+    block of a name. ``ConnectorScheduler`` documents the other arguments."""
 
     def __init__(
         self,
         context: SchedulerContext,
         new_job: Callable[[], int],
+        is_being_saved: Callable[[bytes], bool],
         recalls: Recalls | None,
         refused: Callable[[str, str], None],
         *,
@@ -49,7 +51,7 @@ class StoreHits:
         self._new_job, self._recomputes = new_job, recomputes
         self.loads = InFlightLoads(context.layers, shared=caches_prefixes)
         self._requester = RecallRequester(recalls, self._layers, context.pace) if recalls else None
-        self._matcher = Matcher(context, self.loads, refused, self._requester)
+        self._matcher = Matcher(context, self.loads, refused, is_being_saved, self._requester)
         self._waiting = WaitingRequests(context.lookups, self._matcher)
         self._tried: set[str] = set()
         """The unfinished requests that vLLM has tried to schedule."""

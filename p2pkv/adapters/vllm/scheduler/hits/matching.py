@@ -18,8 +18,7 @@ FINGERPRINT_PARAM, BLOCKS_PARAM = "p2pkv_fingerprint", "p2pkv_blocks"
 """The entries of ``kv_transfer_params`` by which a producer informs the consumer."""
 
 ANNOUNCED_WAIT_S = 0.25
-"""How long a request waits for another engine to save the previous turn's announced output
-blocks."""
+"""How long a request waits for an engine to save the previous turn's last output blocks."""
 PAUSE_PART = 0.25
 """A request that waits for saves repeats its lookup after this fraction of its wait so far."""
 
@@ -32,12 +31,14 @@ class Matcher:
         context: SchedulerContext,
         loads: InFlightLoads,
         refused: Callable[[str, str], None],
+        is_being_saved: Callable[[bytes], bool],
         requester: RecallRequester | None = None,
     ) -> None:
         self._context, self._lookups, self._options = context, context.lookups, context.options
         self._layers, self._block = context.layers, context.layers.block_tokens
         self._names, self._cost_model = context.names, context.pace
         self._loads, self._refused, self._requester = loads, refused, requester
+        self._is_being_saved = is_being_saved
 
     def look_ahead(
         self,
@@ -111,6 +112,8 @@ class Matcher:
         found = self._lookups.at_turn(
             lookups, self._make_query(record, chain, own), now, free_tokens
         )
+        if found is not None and own < found.full_prefix < usable:
+            found.is_announced |= self._is_next_being_saved(chain, found.full_prefix)
         if found is None or self._next_query_at(record, found) is not None:
             return None
         if requester and requester.asks(record, found, own, now):
@@ -125,6 +128,12 @@ class Matcher:
         worth = more if self._promised(request) else self._worth(found, own, more, now)
         record.declined = NotLoaded.SLOWER, blocks(more) - blocks(worth)
         return worth
+
+    def _is_next_being_saved(self, chain: Sequence[bytes], tokens: int) -> bool:
+        """Returns True if this engine is saving the block after ``tokens``. vLLM cannot use that
+        block without the earlier ones, and a local lookup reads no announcement."""
+        at = (tokens + self._layers.groups[0].block_tokens) // self._layers.hash_tokens
+        return not self._layers.recurrent and any(map(self._is_being_saved, chain[at - 1 : at]))
 
     def _worth(self, found: Found, own: int, more: int, now: int) -> int:
         """Returns how many of ``more`` tokens load faster than they are computed."""

@@ -43,7 +43,7 @@ class InFlightSaves(Generic[Note]):
     def __init__(self, held_blocks: HeldBlocks) -> None:
         self.held_blocks = held_blocks
         self._jobs: Iterator[int] = count(1)
-        self._notes: dict[int, tuple[str, Note]] = {}
+        self._notes: dict[int, tuple[Transfer, Note]] = {}
         self._now: list[Transfer] = []
         self._later: list[Transfer] = []
         self._write_backs: list[int] = []
@@ -64,7 +64,7 @@ class InFlightSaves(Generic[Note]):
     def add(self, save: Transfer, note: Note) -> None:
         """Plans a save of whole blocks, which begins when they are computed."""
         self.held_blocks.take(save.job, save.blocks)
-        self._notes[save.job] = save.request, note
+        self._notes[save.job] = save, note
         self._now.append(save)
 
     def hold_for_write_back(self, blocks: list[int], free: Free | None = None) -> int:
@@ -91,7 +91,11 @@ class InFlightSaves(Generic[Note]):
     @property
     def requests(self) -> set[str]:
         """Returns the requests whose whole blocks are being saved."""
-        return {request for request, _ in self._notes.values()}
+        return {save.request for save, _ in self._notes.values()}
+
+    def begins_at(self, name: bytes) -> bool:
+        """Returns True if the block of this name is the first of a run that is being saved."""
+        return any(run.hashes[0] == name for save, _ in self._notes.values() for run in save.runs)
 
     def add_after_step(self, save: Transfer) -> None:
         """Plans a save of recurrent states, which begins only with the next step.
@@ -128,12 +132,12 @@ class InFlightSaves(Generic[Note]):
         notes, gaps = [], {}
         for job in sorted(jobs, reverse=True):
             if job in self._notes:
-                request, note = self._notes.pop(job)
+                save, note = self._notes.pop(job)
                 notes.append(note)
-                gaps[request] = job
+                gaps[save.request] = job
         if gaps:
-            for job, (request, _) in self._notes.items():
-                if job > gaps.get(request, job):
+            for job, (save, _) in self._notes.items():
+                if job > gaps.get(save.request, job):
                     self._cancelled.add(job)
         return notes
 
