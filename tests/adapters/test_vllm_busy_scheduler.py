@@ -427,6 +427,21 @@ def test_a_turn_that_loads_waits_briefly_for_the_save_of_its_last_answer(ends):
     assert engine.matched(following) == (8 if ends else 3) * BLOCK
 
 
+def test_a_preempted_request_waits_for_the_save_of_its_last_blocks():
+    engine = Engine(pool=9)
+    asking = engine.admit(prompt(3))
+    engine.generate(5 * BLOCK - 1, asking)
+    assert sizes(saves := engine.step(asking).saves) == [5]
+    engine.step(asking)
+    engine.step(preempted=[asking])
+    engine.put(chain(3))
+    assert engine.matched(asking) is None
+    engine.put(chain(8))
+    engine.report(saves)
+    engine.now += 1
+    assert engine.matched(asking) == 8 * BLOCK
+
+
 def test_output_that_will_reach_max_tokens_is_saved_before_the_request_ends():
     engine = Engine()
     asking = engine.admit(prompt(3, max_tokens=5 * BLOCK + 2))

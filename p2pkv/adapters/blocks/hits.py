@@ -118,6 +118,8 @@ class Found:
     """True if nothing of the request is to be saved while the local node is unavailable."""
     is_announced: bool = False
     """True if the hit ends within generated text whose engine is about to save the rest."""
+    is_being_saved: bool = False
+    """True if this engine was saving the block after the hit."""
     checkpoint: int = 0
     """The position of the store's last checkpoint within the query's ``gpu_tokens``, or 0."""
     holder: int = 0

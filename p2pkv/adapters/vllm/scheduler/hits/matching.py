@@ -113,7 +113,7 @@ class Matcher:
             lookups, self._make_query(record, chain, own), now, free_tokens
         )
         if found is not None and own < found.full_prefix < usable:
-            found.is_announced |= self._is_next_being_saved(chain, found.full_prefix)
+            found.is_being_saved |= self._is_next_being_saved(chain, found.full_prefix)
         if found is None or self._next_query_at(record, found) is not None:
             return None
         if requester and requester.asks(record, found, own, now):
@@ -191,11 +191,11 @@ class Matcher:
         return blocks if isinstance(blocks, int) else 0
 
     def _next_query_at(self, record: HitRecord, found: Found) -> int | None:
-        """Returns when a request that waits for another engine's saves is looked up again, or None
+        """Returns when a request that waits for saves is looked up again, or None
         if it does not wait."""
         if found.is_early:
             timeout_s = self._options.handover_timeout_s
-        elif found.is_announced and not record.progress.is_allocated:
+        elif found.is_being_saved or (found.is_announced and not record.progress.is_allocated):
             timeout_s = ANNOUNCED_WAIT_S
         else:
             return None
