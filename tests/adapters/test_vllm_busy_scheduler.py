@@ -396,14 +396,14 @@ def test_output_is_saved_in_runs_and_when_the_request_ends():
     assert not any(engine.pool.held)
 
 
-@pytest.mark.parametrize(("pinned", "saved"), [(60, [5]), (75, [])])
-def test_a_finished_outputs_last_blocks_may_use_a_reserve_beyond_the_share_of_saves(pinned, saved):
-    engine = Engine(pool=100)  # Saves may pin half of it.
+@pytest.mark.parametrize(("pinned", "saved"), [(150, [5]), (225, [])])
+def test_a_finished_requests_last_blocks_may_use_a_reserve_beyond_the_share_of_saves(pinned, saved):
+    engine = Engine(pool=300)  # Saves may pin half of it.
     asking, other = engine.admit(prompt(3)), engine.admit(prompt(pinned, 1))
     engine.generate(5 * BLOCK, asking)
     assert sizes(engine.step(other).saves) == [pinned]
     engine.end(other)
-    unsaved = engine.admit(prompt(2, 2))
+    unsaved = engine.admit(prompt(RUN_BLOCKS + 1, 2))
     assert not engine.step(unsaved).saves
     engine.end(unsaved)
     engine.end(asking)
@@ -430,9 +430,9 @@ def test_a_turn_that_loads_waits_briefly_for_the_save_of_its_last_answer(ends):
 def test_a_preempted_request_waits_for_the_save_of_its_last_blocks():
     engine = Engine(pool=9)
     asking = engine.admit(prompt(3))
-    engine.generate(5 * BLOCK - 1, asking)
-    assert sizes(saves := engine.step(asking).saves) == [5]
-    engine.step(asking)
+    engine.generate(1, asking)
+    saves = [save for _ in range(5 * BLOCK) for save in engine.step(asking).saves]
+    assert sizes(saves) == [5]
     engine.step(preempted=[asking])
     engine.put(chain(3))
     assert engine.matched(asking) is None

@@ -2,7 +2,7 @@
 
 A block is released when all workers have finished its save. No save begins while the fraction
 ``saving_share_max`` of the cache is held only by saves, so a slow store cannot starve the engine.
-The same fraction of the rest is a reserve for the last blocks of finished outputs.
+The same fraction of the rest is a reserve for the last blocks of finished requests.
 
 Does no I/O.
 """

@@ -384,9 +384,9 @@ class SavePlanner:
             for (number, place), block in kept.items():
                 if whole[number][place : place + 1] == [self._held_blocks.null_block]:
                     whole[number][place] = block
-        # Only batching has delayed such blocks, and no later step can save them.
-        is_batch = full - RUN_BLOCKS <= record.saved >= request.num_prompt_tokens // self._block
-        may_save = self._may_save() or (is_batch and self._may_use_reserve())
+        # No later step can save these blocks.
+        are_few = full - record.saved <= RUN_BLOCKS
+        may_save = self._may_save() or (are_few and self._may_use_reserve())
         stop = self._within_room(record, full, may_save=may_save)
         if may_save and not record.has_gap:
             self._save(record, chain, tables, stop, is_last=stop == full, is_urgent=True)
