@@ -2,7 +2,7 @@
 
 The worker sends recency updates (*touches*) along with its saves. Their responses also show which
 blocks the store still has, so that a repeated save (a write-back) can skip those.
-``scheduler/eviction_order.py`` decides which updates are sent.
+Each adapter's scheduler decides which updates are sent.
 """
 
 from __future__ import annotations
