@@ -133,6 +133,12 @@ def test_a_step_looks_up_no_more_requests_than_the_engine_could_admit(pool, aske
     assert engine.store.asked == asked + 1
 
 
+def test_blocks_that_only_the_engine_has_count_as_hits():
+    engine = Engine()
+    engine.admit(prompt(10), own=7)
+    assert engine.store.counted == [True] * 7 + [False] * 3
+
+
 def test_a_burst_of_arrivals_is_looked_up_over_several_steps():
     engine, asked = Engine(), []
     for seed in range(2 * LOOKUPS_MAX + 5):

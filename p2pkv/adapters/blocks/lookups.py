@@ -326,7 +326,10 @@ class Lookups:
         if behind < query.tokens_max and (entry := blocks.holder(behind)):
             found.holder = entry.engine
         length = len(query.hashes) * layers.hash_tokens // layers.block_tokens
-        hits = (found.full_prefix if layers.plain else found.tokens) // layers.block_tokens
+        # Under exclusive caching, the store lacks the blocks that the engine has.
+        hits = max(
+            own, (found.full_prefix if layers.plain else found.tokens) // layers.block_tokens
+        )
         found.outcomes = [True] * hits + [errors.get(at, False) for at in range(hits, length)]
         if keys := _to_prefetch(found, on_disk):
             self._cache.submit_prefetch(keys)
