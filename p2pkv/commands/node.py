@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from typing import Annotated, Any
 
 import typer
@@ -16,7 +17,7 @@ from p2pkv.commands.parameters import (
     option,
     with_parameters,
 )
-from p2pkv.config import NodeConfig, load
+from p2pkv.config import NodeConfig, config_sources, load
 
 LEVELS = ("debug", "info", "warning", "error")
 LogLevel = Annotated[str, typer.Option(metavar="|".join(LEVELS), help="The lowest level to log.")]
@@ -36,6 +37,11 @@ class NodeCommand(PlainCommand):
 
 def _collect(given: dict[str, Any]) -> NodeConfig:
     file = given.pop("config")
+    if os.environ.get("SYSTEMD_EXEC_PID") == str(os.getpid()):
+        # systemd has read p2pkv.env. Its own variables, such as those of DefaultEnvironment, have
+        # capitals.
+        names = filter(str.islower, os.environ)
+        config_sources.check_prefixes(NodeConfig, names, "the service's environment file")
     return load(NodeConfig, dotted(given), file)
 
 

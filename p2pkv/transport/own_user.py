@@ -26,7 +26,7 @@ from p2pkv.host.socket_owners import TcpEnd, owner_of
 from p2pkv.host.user_namespace import is_ambiguous
 
 RULE = (
-    "without a key, each side accepts only its own user and root: give both a key_file (see "
+    "without a key, client and node must run as the same user: give both a key_file (see "
     "`p2pkv keys`), or set insecure (P2PKV_INSECURE) on both"
 )
 _CREDENTIALS = Struct("@iII")

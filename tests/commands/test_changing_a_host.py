@@ -114,6 +114,20 @@ def test_an_ambiguous_env_line_is_rejected_with_its_line_number(tmp_path, line):
         settings.read_variables(tmp_path / "env")
 
 
+@pytest.mark.parametrize("line", ["encrypt = true", "ENCRYPT=true", "export encrypt=true"])
+def test_a_setting_without_its_prefix_is_rejected_with_the_right_spelling(tmp_path, line):
+    (tmp_path / "env").write_text(f"UCX_TLS=rc\nPATH=/bin\n{line}\n")
+    with pytest.raises(ConfigError, match=r"line 3: .* write P2PKV_ENCRYPT"):
+        settings.read_variables(tmp_path / "env")
+
+
+def test_a_node_under_systemd_rejects_a_setting_without_its_prefix():
+    variables = {"SYSTEMD_EXEC_PID": str(os.getpid()), "CLUSTER": "another", "encrypt": "true"}
+    result = CliRunner().invoke(app, ["node"], env=variables)
+    assert result.exit_code == USAGE
+    assert "encrypt has no effect; write P2PKV_ENCRYPT" in " ".join(result.output.split())
+
+
 def test_a_mounted_key_follows_the_new_layout_and_a_change_of_key(host):
     with host.path("key").open("rb") as mounted:  # A mount holds the inode as a descriptor does.
         host.grant_access()

@@ -203,13 +203,15 @@ def _environment_file(reader: str, variables: Mapping[str, str]) -> str:
 
 
 def read_variables(path: Path) -> dict[str, str]:
-    """Parses an environment file such as p2pkv.env. Raises Failure on a syntax error."""
+    """Parses an environment file such as p2pkv.env. Raises Failure on a syntax error, and
+    ConfigError for a setting without its prefix."""
     variables = {}
     for number, line in enumerate(_lines_of(path), 1):
         if line.strip() and not line.lstrip().startswith(("#", ";")):
             name, equals, value = line.partition("=")
             if not equals or not name.strip().isidentifier():
                 raise Failure(f"{path}, line {number}: write NAME=VALUE, or begin a comment with #")
+            config_sources.check_prefixes(NodeConfig, [name.strip()], f"{path}, line {number}")
             try:
                 words = shlex.split(value)
                 if re.search(r"\s#", value) and words != shlex.split(value, comments=True):
