@@ -179,7 +179,7 @@ def test_offloading_does_not_store_blocks_that_a_load_has_overwritten(llama, clu
             generate(llm, [loaded])
             end_saves(llm)
             assert llm.reset_prefix_cache()
-            with mock.patch.object(ours._scheduler, "_writes", False):
+            with mock.patch.object(ours._scheduler._context, "writes", False):
                 (right,) = generate(llm, [first])
         engine.add_request("loaded", loaded, greedy(1))
         engine.step()
