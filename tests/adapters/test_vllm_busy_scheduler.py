@@ -402,20 +402,6 @@ def test_output_is_saved_in_runs_and_when_the_request_ends():
     assert not any(engine.pool.held)
 
 
-@pytest.mark.parametrize(("pinned", "saved"), [(150, [5]), (225, [])])
-def test_a_finished_requests_last_blocks_may_use_a_reserve_beyond_the_share_of_saves(pinned, saved):
-    engine = Engine(pool=300)  # Saves may pin half of it.
-    asking, other = engine.admit(prompt(3)), engine.admit(prompt(pinned, 1))
-    engine.generate(5 * BLOCK, asking)
-    assert sizes(engine.step(other).saves) == [pinned]
-    engine.end(other)
-    unsaved = engine.admit(prompt(RUN_BLOCKS + 1, 2))
-    assert not engine.step(unsaved).saves
-    engine.end(unsaved)
-    engine.end(asking)
-    assert sizes(engine.step().saves) == saved
-
-
 @pytest.mark.parametrize("ends", [True, False])
 def test_a_turn_that_loads_waits_briefly_for_the_save_of_its_last_answer(ends):
     engine = Engine()

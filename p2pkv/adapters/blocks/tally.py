@@ -28,7 +28,7 @@ COUNTS = {
     "lookups_local": "Lookups that needed only the shared memory of the local nodes",
     "lookups_unavailable": "Lookups that got no complete response from the store",
     "lookup_seconds": "Time spent in lookups",
-    "hit_blocks": "Blocks that lookups found from the sequence's start, once for each request",
+    "hit_blocks": "Leading blocks that the engine had or lookups found, once for each request",
     "missed_blocks": "Blocks that lookups did not find, counted once for each request",
     "unsearched_blocks": "Missed blocks for which no other host or disk was searched",
     "declined_blocks": "Blocks that were found but recomputed, because that is faster than loading",

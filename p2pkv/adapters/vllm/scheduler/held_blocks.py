@@ -2,7 +2,6 @@
 
 A block is released when all workers have finished its save. No save begins while the fraction
 ``saving_share_max`` of the cache is held only by saves, so a slow store cannot starve the engine.
-The same fraction of the rest is a reserve for the last blocks of finished requests.
 
 Does no I/O.
 """
@@ -44,7 +43,6 @@ class HeldBlocks:
         self._workers = workers
         self.alone_max = max(1, int(len(pool.blocks) * fraction))
         self.pool_size = len(pool.blocks)
-        self._reserve_max = self.alone_max + int(self.pool_size * (1 - fraction) * fraction)
         self.count = 0
         """The jobs hold this many blocks."""
         self._windows: dict[str, WindowBlocks] = {}
@@ -74,11 +72,6 @@ class HeldBlocks:
     def have_room(self) -> bool:
         """Returns True if another save may begin."""
         return next(self.jobs_beyond(self.alone_max - 1), None) is None
-
-    @property
-    def have_reserve(self) -> bool:
-        """Returns True if a small save that cannot be postponed may begin."""
-        return next(self.jobs_beyond(self._reserve_max - 1), None) is None
 
     def __contains__(self, block: int) -> bool:
         """Returns True if the block is being saved as a full block."""

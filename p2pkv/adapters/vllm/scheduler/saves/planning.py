@@ -308,7 +308,7 @@ class SavePlanner:
                 self._blocks_of(record).announce(chain, start * self._block)
             record.considered = full
             return
-        stop = self._within_room(record, full, may_save=self._may_save())
+        stop = self._within_room(record, full)
         if stop > start and (tables := tables_of(request.request_id)):
             self._save(record, chain, tables, stop, is_last=stop == last)
 
@@ -319,11 +319,11 @@ class SavePlanner:
         record.saved = record.considered = full
         return True
 
-    def _within_room(self, record: SaveRecord, full: int, *, may_save: bool) -> int:
+    def _within_room(self, record: SaveRecord, full: int) -> int:
         """Returns how far, up to block ``full``, the request can be saved within the limit on
         pinned blocks. The rest is recorded as postponed."""
         stop = record.saved
-        if may_save and not record.has_gap:
+        if not record.has_gap and self._may_save():
             stop = min(
                 full, stop + max(1, self._in_flight_saves.room // self._layers.blocks_per_block)
             )
@@ -384,15 +384,9 @@ class SavePlanner:
             for (number, place), block in kept.items():
                 if whole[number][place : place + 1] == [self._held_blocks.null_block]:
                     whole[number][place] = block
-        # No later step can save these blocks.
-        are_few = full - record.saved <= RUN_BLOCKS
-        may_save = self._may_save() or (are_few and self._may_use_reserve())
-        stop = self._within_room(record, full, may_save=may_save)
-        if may_save and not record.has_gap:
+        stop = self._within_room(record, full)
+        if not record.has_gap and self._may_save():
             self._save(record, chain, tables, stop, is_last=stop == full, is_urgent=True)
-
-    def _may_use_reserve(self) -> bool:
-        return self._in_flight_saves.room > 0 and self._held_blocks.have_reserve
 
     def _save(
         self,
