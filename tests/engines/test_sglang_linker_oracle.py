@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import os
 import random
+import re
 import time
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
@@ -91,6 +92,8 @@ class Fleet(ExitStack):
             self.engines.append(self.enter_context(closing(engine)))
         for engine in self.engines:
             engine.wait_for_fingerprint()
+        prefixes = {re.findall(r"keys begin with (\S+)", engine.log)[-1] for engine in self.engines}
+        assert len(prefixes) == 1, "the engines must share pages, although their options differ"
         self.kv = self.enter_context(self.cluster.client())
         self.setup = setup
 

@@ -85,6 +85,9 @@ class QueueAdmission:
         end = (pages.start + pages.stop) * self._tree.page // 2
         compared = slice(max(0, end - COMPARED_TOKENS), end)
 
+        if len(tracked.request.origin_input_ids) < end:  # It resumes within its own output.
+            return
+
         def prefix_of(request: Any) -> object:
             return request.extra_key, request.cache_salt, request.origin_input_ids[compared]
 
