@@ -6,6 +6,7 @@ needs them, so that ``p2pkv --help`` responds immediately.
 
 from __future__ import annotations
 
+import os
 import sys
 from collections.abc import Callable
 from typing import Annotated
@@ -21,6 +22,7 @@ from p2pkv.commands import (
     doctor,
     drain,
     du,
+    engines,
     forget,
     keys,
     memory,
@@ -89,12 +91,11 @@ def _section(heading: str, *functions: Callable[..., None]) -> None:
         _add(app, function.__name__.replace("_", "-"), function, heading)
 
 
-_MANAGE, _TEST = "Manage a cluster", "Test a cluster"
+_INSPECT, _MANAGE, _TEST = "Inspect a cluster", "Manage a cluster", "Test a cluster"
 _section("Try it on one machine", up.up, up.down)
 _section("Run it on hosts", hosts.init, hosts.join, hosts.leave, node.node, mooncake.mooncake_shim)
-_section(
-    "Inspect a cluster", status.status, top.top, du.du, doctor.doctor, trace.trace, advise.advise
-)
+_section(_INSPECT, status.status, top.top, engines.engines, engines.explain, du.du)
+_section(_INSPECT, doctor.doctor, trace.trace, advise.advise)
 _section("Read and write values", data.get, data.put, data.exists, data.delete, data.scan)
 _section(_MANAGE, drain.drain, replicas.replicas, forget.forget, memory.memory, scrub.scrub)
 _section(_TEST, bench.bench)
@@ -125,11 +126,14 @@ def main() -> None:
     """Run the command line of this process, and exit with its code."""
     descriptors.raise_limit()  # Each queried node needs several descriptors.
     try:
-        app(prog_name="p2pkv")
+        try:
+            app(prog_name="p2pkv")
+        finally:
+            sys.stdout.flush()  # At the interpreter's exit, a closed pipe would print an error.
     except KeyboardInterrupt:
         sys.exit(INTERRUPTED)
     except BrokenPipeError:
-        sys.stderr.close()
+        os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
         sys.exit(0)
 
 

@@ -12,6 +12,7 @@ from collections.abc import Callable, Collection, Sequence
 from typing import Any, TypeVar, cast
 
 from p2pkv import clock, ring
+from p2pkv.calls.drivers.blocking_driver import SocketDriver
 from p2pkv.calls.operations import mailboxes
 from p2pkv.calls.operations.admission_requests import PromptOffer, PromptSpan
 from p2pkv.calls.operations.arguments import OFFSET_MAX, Key, PinRules, encode_prefix
@@ -172,6 +173,14 @@ class ClientAccess:
         """Returns True if the client has mapped the memory of this key's node."""
         ops = self._client._ops
         return any(ops.memories([ops.stored_key(key)]))
+
+    def transport_of(self, key: Key) -> str:
+        """Returns how values travel to this key's node: shm, ucx or tcp, or "" if not known."""
+        if self.has_mapped(key):
+            return "shm"
+        (place,), driver = self._client.locate([key]), self._client._driver
+        path = driver.path_to(place.member) if place and isinstance(driver, SocketDriver) else ""
+        return "" if path == "zmq" else path
 
     def local_values(self, keys: Sequence[Key], size: int) -> LocalValues:
         """Locates values of this size in the local nodes' memory, for copies to a GPU."""

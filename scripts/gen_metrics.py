@@ -17,6 +17,7 @@ from p2pkv.adapters.blocks.tally import (
     TIER_COUNTS,
 )
 from p2pkv.adapters.reasons import MEANINGS, NotLoaded, NotSaved
+from p2pkv.protocol import prompt_tokens
 from p2pkv.protocol.vllm_usage import COMMON
 from p2pkv.server.monitoring.catalog import PREFIX, TOPICS, MetricDescription
 
@@ -105,6 +106,17 @@ def reasons_section() -> str:
     return section("Why a block was not loaded or saved", REASONS_NOTE, columns)
 
 
+def misses_section() -> str:
+    reasons = prompt_tokens.MEANINGS
+    columns = {
+        "reason": [f"`{reason}`" for reason in reasons],
+        "meaning": list(reasons.values()),
+        "cure": [prompt_tokens.CURES.get(reason, "") for reason in reasons],
+    }
+    note = "`p2pkv_engine_computed_tokens_total` and `p2pkv explain` give these reasons."
+    return section("Why tokens were computed", note, columns)
+
+
 def page() -> str:
     parts = [node_section(title, rows) for title, rows in TOPICS.items()]
     reasons = "by [`reason`](#why-a-block-was-not-loaded-or-saved)"
@@ -119,7 +131,15 @@ def page() -> str:
         "in the Python frontend": [f"`vllm:p2pkv_{name}_total`" for name in counts],
         "meaning": [f"{text}." for text in counts.values()],
     }
-    return "\n".join([INTRODUCTION, *parts, section("In vLLM", VLLM_NOTE, vllm), reasons_section()])
+    return "\n".join(
+        [
+            INTRODUCTION,
+            *parts,
+            section("In vLLM", VLLM_NOTE, vllm),
+            reasons_section(),
+            misses_section(),
+        ]
+    )
 
 
 def main() -> None:

@@ -15,15 +15,16 @@ from p2pkv.config import ClientConfig
 
 @with_connection
 def advise(config: ClientConfig, *, as_json: Json = False) -> None:
-    """Estimate the hit rate that the cluster would have with more or less memory.
+    """Say why engines have missed, and estimate the hit rate with more or less memory.
 
-    The estimate is based on the gets and puts of the last few hours. With several nodes, it also
-    reports what a second copy of each value costs. If memory is short, it reports what drives of a
-    given endurance would add. Exits with code 4 if no node responds.
+    It names the cure for the largest avoidable reason since the nodes' start. The estimate is based
+    on the gets and puts of the last few hours. With several nodes, it also reports what a second
+    copy of each value costs. If memory is short, it reports what drives of a given endurance would
+    add. Exits with code 4 if no node responds.
 
     With --json: {"message", "curve": [{"factor", "memory_bytes", "hit_rate"}], "enough_bytes",
     "copies": the advice about a second copy, "drives": [{"bytes_per_day", "gain_min",
-    "gain_max"}]}.
+    "gain_max"}], "misses": that cure}.
 
     "enough_bytes" is the least memory whose hit rate is within one percentage point of what four
     times the current memory would give. If there is no estimate, for example because of too little
@@ -38,6 +39,8 @@ def advise(config: ClientConfig, *, as_json: Json = False) -> None:
     if as_json:
         print_json(estimate)
     else:
+        if estimate.misses:
+            print(estimate.misses)
         print(estimate.message)
         if estimate.curve:
             rows = [

@@ -26,8 +26,9 @@ if TYPE_CHECKING:
 ROWS = 30
 _OF_MODEL = re.compile(rb"(?:kv:\{|kv-directory:\{|encoder:)([0-9a-f]{16})\.")
 """Matches the keys of engines up to their fingerprint, like ``p2pkv_fingerprint_end``."""
-_RECORDS = b"kv-engines/"
-"""Engines record each fingerprint under this prefix (``adapters/fingerprint/announcing.py``)."""
+_RECORDS = b"kv-engines/", b"kv-names/"
+"""Engines record each fingerprint, and the name under which they serve it, with these prefixes
+(``adapters/fingerprint/announcing.py``). The latter is preferred."""
 RECORD_BYTES_MAX = 1 << 16
 NAMING_S = 2.0
 
@@ -61,8 +62,8 @@ def du(
     """Show the keys, memory, disk space and pinned memory of each prefix, largest first.
 
     A prefix ends at the next "/" or ":" after PREFIX. Pass one of them to look inside it. Engines'
-    blocks are grouped by fingerprint, and named by their model. Each key counts once, but bytes
-    include all copies. Pinned memory has hard pins, or pins from pin().
+    blocks are grouped by fingerprint, and named by their served model name. Each key counts once,
+    but bytes include all copies. Pinned memory has hard pins, or pins from pin().
 
     The nodes read only keys, and keep serving. Values that are written or moved meanwhile may be
     missed or counted twice. If a node does not respond, the command shows the other nodes' values,
@@ -122,8 +123,9 @@ def _tally(kv: Client, prefix: bytes, node: str | None, timeout_s: float) -> Pre
 
 def _models(kv: Client, prefixes: Sequence[bytes]) -> list[str | None]:
     """Returns the model of each prefix that has an engine's blocks, if its record can be read."""
-    keys = [found and _RECORDS + found[1] for found in map(_OF_MODEL.match, prefixes)]
-    wanted, models = list(set(filter(None, keys))), dict[bytes | None, str]()
+    digests = [found and found[1] for found in map(_OF_MODEL.match, prefixes)]
+    wanted = [kind + digest for kind in _RECORDS for digest in set(filter(None, digests))]
+    models = dict[bytes | None, str]()
     try:
         records: Sequence[object] = kv.batch_get(wanted, timeout=NAMING_S)
     except P2PKVError as e:
@@ -131,8 +133,8 @@ def _models(kv: Client, prefixes: Sequence[bytes]) -> list[str | None]:
     for key, record in zip(wanted, records, strict=False):
         if isinstance(record, bytes) and len(record) <= RECORD_BYTES_MAX:
             with suppress(ValueError, RecursionError):
-                models[key] = msgspec.json.decode(record, type=_Record).model
-    return list(map(models.get, keys))
+                models[key.partition(b"/")[2]] = msgspec.json.decode(record, type=_Record).model
+    return list(map(models.get, digests))
 
 
 def _row(prefix: bytes, model: str | None) -> dict[str, Any]:

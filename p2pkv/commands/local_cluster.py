@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from p2pkv.commands import shared_trial
 from p2pkv.commands.fork_server import ForkServer, Launch
 from p2pkv.commands.local_disks import LocalDisks, node_id, paths_of
 from p2pkv.commands.output import FAILED, UNREACHABLE, USAGE, Failure, say
@@ -18,6 +19,7 @@ from p2pkv.config import (
     RUNS_HERE,
     ClientConfig,
     NodeConfig,
+    build,
     config_sources,
     is_from_host_file,
     replace,
@@ -29,6 +31,7 @@ from p2pkv.host.processes import start_time
 if TYPE_CHECKING:
     from p2pkv.cluster.metadata.records import View
     from p2pkv.etcd_server import EtcdCluster, EtcdServer
+    from p2pkv.server.monitoring.reports import NodeResponse
 
 READY_TIMEOUT_S = 60.0
 STOP_TIMEOUT_S = 10.0
@@ -82,8 +85,10 @@ class LocalCluster:
     ``config``, except for their ids, ports and disk directories.
     """
 
-    def __init__(self, config: NodeConfig, nodes: int, own_etcd: bool) -> None:
-        self.config = config
+    def __init__(
+        self, config: NodeConfig, nodes: int, own_etcd: bool, *, is_shared: bool = False
+    ) -> None:
+        self.config, self.is_shared = config, is_shared
         self.cluster = config.cluster
         self.count = nodes
         self.endpoints = () if own_etcd else config.etcd.endpoints
@@ -101,6 +106,9 @@ class LocalCluster:
         """Starts all processes without waiting for the nodes. Raises AuthorityUnavailable."""
         from p2pkv.etcd_server import EtcdCluster
 
+        local_state.note_failure(self.cluster, "")
+        if self.is_shared:
+            self.config = shared_trial.with_key(self.config)
         log = local_state.directory(self.cluster) / "fork-server.log"
         server = ForkServer(config_sources.as_environment(self.config, os.environ), log)
         self._fork_server = server
@@ -204,6 +212,9 @@ class LocalCluster:
             if not waiting:
                 nodes = [record.control[0] for record in view.nodes.values() if record.control]
                 local_state.note_nodes(self.cluster, self.endpoints, nodes)
+                if self.is_shared:
+                    http = [url for each in self.query_nodes() if (url := each.label("http"))]
+                    shared_trial.publish(self.config, nodes, http)
                 self._save(True)
                 return True
             if waiting not in states:  # Any progress restarts the timeout.
@@ -213,6 +224,17 @@ class LocalCluster:
                 raise Failure(f"no progress in {READY_TIMEOUT_S:.0f} s: {waiting}", UNREACHABLE)
             time.sleep(max(POLL_S, POLL_PER_NODE_S * self.count))
         return False
+
+    def query_nodes(self) -> list[NodeResponse]:
+        """Returns the responses of the nodes, even if another process has started them."""
+        from p2pkv.commands.survey import ask_nodes
+
+        state = local_state.read(self.cluster)
+        if not (state and (seeds := local_state.noted_nodes(self.cluster, state.endpoints))):
+            return []
+        key_file = state.key_file or self.config.key_file
+        fields = {"cluster": self.cluster, "seeds": seeds, "key_file": key_file}
+        return list(ask_nodes(build(ClientConfig, fields), seeds).values())
 
     def _view(self) -> View:
         import asyncio
@@ -284,6 +306,7 @@ class LocalCluster:
             self.disks.close()
         if any(node.failed for node in self.nodes):
             free_memory_of_killed_nodes()
+        shared_trial.withdraw(self.cluster)
         local_state.remove(self.cluster)
 
     def _save(self, ready: bool) -> None:
@@ -291,8 +314,11 @@ class LocalCluster:
         server = self.own_etcd
         if server is not None and server.running:
             processes.append(_process_identity("etcd", server.pid, ""))
+        key_file = (
+            os.path.abspath(os.path.expanduser(self.config.key_file)) if self.is_shared else ""
+        )
         state = local_state.LocalState(
-            self.cluster, os.getpid(), self.endpoints, tuple(processes), ready
+            self.cluster, os.getpid(), self.endpoints, tuple(processes), ready, key_file
         )
         local_state.write(state)
 

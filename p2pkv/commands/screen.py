@@ -19,6 +19,7 @@ from p2pkv.commands.tables import FittedTable
 from p2pkv.server.monitoring.formatting import by_state, local_fraction_in_words, printable, size
 from p2pkv.server.monitoring.overview import Overview, disk_in_words, notable_first
 from p2pkv.server.monitoring.reports import EngineUsage
+from p2pkv.server.monitoring.shares import PromptTokens
 
 _STYLES = {"ok": "green", "note": "dim", "warning": "yellow", "error": "red"}
 _NODES = ("node", "state", "memory", "", "buckets", "busy", "gets/s", "puts/s", "version")
@@ -68,7 +69,12 @@ def _findings(shown: Overview) -> Iterator[Text]:
 
 def _totals(shown: Overview) -> Iterator[str]:
     rates, totals = shown["rates"], shown["totals"]
-    yield f"hits     {_hits(shown)}"
+    if (tokens := shown["prompt_tokens"]).total:
+        yield f"hits     {tokens.share(tokens.own + tokens.loaded)} of prompt tokens"
+        yield f"prompts  {tokens}"
+        yield f"computed {tokens.reasons_in_words()}"
+    else:
+        yield f"hits     {_hits(shown)}"
     if shown["savings"]:
         yield f"engines  {shown['savings']}"
     if shown["local_share"] is not None:
@@ -90,7 +96,7 @@ def _totals(shown: Overview) -> Iterator[str]:
 
 
 def _hits(shown: Overview) -> str:
-    """Returns the hit rate of the engines' lookups, or that of gets if no engine reports.
+    """Returns the hit rate of adapters that see only lookups, or that of gets if none reports.
 
     The hit rate of gets is misleading for engines, which get only keys that a lookup has found.
     """
@@ -133,6 +139,8 @@ def _engine(engine: EngineUsage) -> Sequence[str]:
     counts = engine.counts
     tokens = [f"{counts[f'{what}_tokens']:,}" for what in ("loaded", "saved", "dropped")]
     hits = _percentage(counts["found_keys"], counts["missed_keys"])
+    if (prompts := PromptTokens.of([counts])).total:
+        hits = prompts.share(prompts.own + prompts.loaded)
     return engine.model, engine.fingerprint, hits, *tokens
 
 

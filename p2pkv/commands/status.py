@@ -47,9 +47,12 @@ def status(config: ClientConfig, *, as_json: Json = False) -> None:
     "advice", "planner", "replication_factor", "nodes", "gone", "restarting": {member: {"left_s"}},
     "buckets": {"total", "without_owner", "moving", "lost_owner", "short_of_copies", "reset",
     "restarting"}, "moves", "balance", "totals", "rates", "engines", "savings", "local_share",
-    "events", "sizing": what advise prints}. "local_share" is the fraction of the engines' loaded
-    bytes that came from their own host, from 0 to 1, or null if they have reported none. "etcd" has
-    the "url" and "host" of the etcd that `p2pkv init` started, and is null for any other etcd.
+    "events", "sizing": what advise prints, "engines_running", "engine_list", "prompt_tokens"}.
+    "engines" has counters by fingerprint. "engine_list" has up to 256 engines; `p2pkv engines
+    --help` describes them, and "prompt_tokens". "local_share" is the fraction of the engines'
+    loaded bytes that came from their own host, from 0 to 1, or null if they have reported none.
+    "etcd" has the "url" and "host" of the etcd that `p2pkv init` started, and is null for any other
+    etcd.
 
     "transports" has "message", "nodes", "bytes" and "bytes_per_s" of gets and puts, and
     "replicated_bytes". The last four are keyed by "shm", "rdma", "ucx" (which emulates RDMA), "tcp"
@@ -202,6 +205,11 @@ def _print_status(report: dict[str, Any]) -> None:
         print(
             f"encryption: on {encrypting} of {len(report['nodes'])} nodes, required on {requiring}"
         )
+    if running := report["engines_running"]:
+        print(f"running engines: {running}, which `p2pkv engines` lists")
+    if (tokens := report["prompt_tokens"]).total:
+        print(f"prompt tokens: {tokens}")
+        print(f"computed: {tokens.reasons_in_words()}")
     if report["savings"]:
         print(f"engines: {report['savings']}")
     if report["local_share"] is not None:

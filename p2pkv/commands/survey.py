@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 import time
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Collection, Sequence
 from contextlib import suppress
 from typing import Self, TypeVar
 
@@ -34,11 +34,12 @@ from p2pkv.config import (
 from p2pkv.errors import AuthorityUnavailable, ClusterMismatch, ConfigError, Unreachable
 from p2pkv.host import local_state
 from p2pkv.protocol import wire
+from p2pkv.protocol.release_0_12 import lists_engines
 from p2pkv.protocol.requests import Nowhere
 from p2pkv.protocol.wire import Kind
 from p2pkv.server.monitoring.observation import Observation, control_endpoints
 from p2pkv.server.monitoring.polling import Poller, document
-from p2pkv.server.monitoring.reports import KeyTrace, NodeResponse
+from p2pkv.server.monitoring.reports import EngineList, KeyTrace, NodeResponse
 from p2pkv.transport.cluster_key import KeyFile
 from p2pkv.transport.zeromq import endpoint_of
 from p2pkv.types import NodeId
@@ -219,14 +220,19 @@ class ClusterObserver:
 
     async def trace(self, seen: Observation, key: bytes) -> dict[str, KeyTrace]:
         """Queries every node for the key's history, because any node may once have held the key."""
-        queried = (
-            self._poller.ask(seen.places[who], Kind.TRACE, wire.Trace(key))
-            for who in seen.answering
-        )
-        responses = zip(seen.answering, await asyncio.gather(*queried), strict=True)
-        return {
-            who: trace for who, response in responses if (trace := document(response, KeyTrace))
-        }
+        return await self._documents(seen, seen.answering, Kind.TRACE, wire.Trace(key), KeyTrace)
+
+    async def engine_lists(self, query: wire.EngineQuery) -> dict[str, EngineList]:
+        seen = await self.observe()
+        nodes = [who for who, r in seen.answering.items() if r.stats and lists_engines(r.stats)]
+        return await self._documents(seen, nodes, Kind.ENGINES, query, EngineList)
+
+    async def _documents(
+        self, seen: Observation, nodes: Collection[str], kind: Kind, body: wire.Body, form: type[T]
+    ) -> dict[str, T]:
+        queried = (self._poller.ask(seen.places[who], kind, body) for who in nodes)
+        responses = zip(nodes, await asyncio.gather(*queried), strict=True)
+        return {who: found for who, response in responses if (found := document(response, form))}
 
 
 def _is_silent(seen: Observation) -> bool:
@@ -264,6 +270,10 @@ def _node_here(cluster: str) -> list[str]:
 def observe(config: ClientConfig) -> Observation:
     """Observes the cluster once. ``ClusterObserver.observe`` says what it raises."""
     return asyncio.run(_once(config, ClusterObserver.observe))
+
+
+def engine_lists(config: ClientConfig, query: wire.EngineQuery) -> dict[str, EngineList]:
+    return asyncio.run(_once(config, lambda observer: observer.engine_lists(query)))
 
 
 def ask_nodes(config: ClientConfig, endpoints: Sequence[str]) -> dict[str, NodeResponse]:

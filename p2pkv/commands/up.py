@@ -8,10 +8,11 @@ import signal
 import subprocess
 import time
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import typer
 
+from p2pkv.commands import shared_trial
 from p2pkv.commands.local_cluster import (
     DISK_STOP_TIMEOUT_S,
     READY_TIMEOUT_S,
@@ -28,7 +29,6 @@ from p2pkv.config import (
     TRIAL_MEMORY,
     ClientConfig,
     NodeConfig,
-    build,
     config_sources,
     default,
     default_copies,
@@ -36,9 +36,6 @@ from p2pkv.config import (
 )
 from p2pkv.host import SHM_DIRECTORY, local_state
 from p2pkv.host.processes import python_command
-
-if TYPE_CHECKING:
-    from p2pkv.server.monitoring.reports import NodeResponse
 
 CHECK_INTERVAL_S = 0.2
 DETACH_TIMEOUT_S = 10 * READY_TIMEOUT_S
@@ -54,7 +51,7 @@ _CONNECT = """\
   logs:           {logs}{disks}
 
   import p2pkv
-  with p2pkv.Client(etcd_endpoints={endpoints_list!r}, cluster={cluster!r}) as kv:
+  with p2pkv.Client(etcd_endpoints={endpoints_list!r}, cluster={cluster!r}{key}) as kv:
       kv.put("greeting", b"hello")
       print(kv.get("greeting"))
 
@@ -102,6 +99,12 @@ def up(
             help="Use this running etcd instead of starting one.",
         ),
     ] = None,
+    share: Annotated[
+        bool,
+        typer.Option(
+            "--share", help="Create a key, and the settings for sudo, containers and Prometheus."
+        ),
+    ] = False,
     file: File = None,
     detach: Annotated[
         bool, typer.Option("--detach", help="Run in the background until `p2pkv down`.")
@@ -119,7 +122,8 @@ def up(
     p2pkv's extra `etcd` installs.
 
     With --json: {"event": "ready", "cluster", "etcd_endpoints", "logs", "http": [URL, ...],
-    "processes": [{"name", "pid", "started", "log"}]}. With disks it also has "disk_blocks".
+    "processes": [{"name", "pid", "started", "log"}]}. With disks it also has "disk_blocks", and
+    with --share the folder "shared".
     """
     count = whole("nodes", nodes, 1, NODES_MAX)
     flags = {
@@ -142,7 +146,7 @@ def up(
     config = load(NodeConfig, flags, file, defaults=defaults)
     _check_fit(config, count)
     _refuse_second(config.cluster)
-    local = LocalCluster(config, count, own_etcd=etcd is None)
+    local = LocalCluster(config, count, own_etcd=etcd is None, is_shared=share)
     if local.disks and (loss := local.disks.check()):
         say(loss)
     for sentence in local.unused_settings(load(ClientConfig, {}, file)):
@@ -231,7 +235,7 @@ def _announce(local: LocalCluster, as_json: bool) -> None:
     logs = local_state.directory(name)
     running = local_state.read(name)
     endpoints = running.endpoints if running else local.endpoints
-    responses = _query_nodes(local.config, endpoints)
+    responses = local.query_nodes()
     http = [url for response in responses if (url := response.label("http"))]
     blocks = int(sum(response.metric(kind) for response in responses for kind in _BLOCK_METRICS))
     paths = ", ".join(local.config.disk_path)
@@ -246,6 +250,8 @@ def _announce(local: LocalCluster, as_json: bool) -> None:
         }
         if paths:
             ready["disk_blocks"] = blocks
+        if local.is_shared:
+            ready["shared"] = str(shared_trial.folder_of(name))
         print_json(ready)
         return
     disks = f"\n  disks:          {paths} ({blocks:,} blocks and copies found)" if paths else ""
@@ -260,19 +266,12 @@ def _announce(local: LocalCluster, as_json: bool) -> None:
             logs=logs,
             disks=disks,
             option=_option(name),
+            key=f", key_file={running.key_file!r}" if running and running.key_file else "",
         ),
         flush=True,
     )
-
-
-def _query_nodes(config: NodeConfig, etcd: tuple[str, ...]) -> list[NodeResponse]:
-    from p2pkv.commands.survey import ask_nodes
-
-    seeds = local_state.noted_nodes(config.cluster, etcd)
-    if not seeds:
-        return []
-    fields = {"cluster": config.cluster, "seeds": seeds, "key_file": config.key_file}
-    return list(ask_nodes(build(ClientConfig, fields), seeds).values())
+    if local.is_shared:
+        print(shared_trial.instructions(name), flush=True)
 
 
 def _watch(local: LocalCluster, stopped: Callable[[], bool]) -> int:
@@ -282,6 +281,8 @@ def _watch(local: LocalCluster, stopped: Callable[[], bool]) -> int:
             say(sentence)
         if not local.anything_left:
             say("no node is left")
+            logs = ", ".join(str(node.log) for node in local.nodes[:3])
+            local_state.note_failure(local.cluster, f"no node was left: see {logs}")
             return FAILED
         time.sleep(CHECK_INTERVAL_S)
     return FAILED if local.failed else OK
@@ -308,6 +309,8 @@ def _detach(local: LocalCluster, file: str | None, as_json: bool) -> None:
         ]
         if config.disk_wipe:
             command += ["--disk-wipe"]
+    if local.is_shared:
+        command += ["--share"]
     if file is not None:
         command += [f"--config={file}"]
     with local_state.create(name, log.name, "wb") as output:
@@ -355,6 +358,8 @@ def down(
         config = load(ClientConfig, {}, file)
         is_joined = config_sources.origins(config).get("cluster") == JOINED
         name = DEFAULT_CLUSTER if is_joined else config.cluster
+    if local_state.failure(name):
+        local_state.note_failure(name, "")
     running = local_state.running(name)
     if running is not None:
         os.kill(running.pid, signal.SIGTERM)
@@ -383,6 +388,7 @@ def _end_left_behind(cluster: str) -> list[str]:
         for process in processes:
             if process.alive:
                 os.kill(process.pid, signal.SIGKILL)
+    shared_trial.withdraw(cluster)
     local_state.remove(cluster)
     return [p.name for p in processes]
 

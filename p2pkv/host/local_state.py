@@ -3,8 +3,8 @@
 The files are in ``$XDG_STATE_HOME/p2pkv/<cluster>`` (by default under ``~/.local/state``):
 ``state.json``, a log of each process, and ``lock``, which the process that runs the cluster holds
 for as long as it lives. Only the lock determines whether the cluster is running, so stale files
-from a crash are harmless. For any cluster, local or not, ``nodes.json`` lists the nodes that a
-command saw last, for use when etcd is down.
+from a crash are harmless. ``failure`` says why the last run stopped by itself. For any cluster,
+local or not, ``nodes.json`` lists the nodes that a command saw last, for use when etcd is down.
 """
 
 from __future__ import annotations
@@ -51,6 +51,8 @@ class LocalState(msgspec.Struct, frozen=True):
     endpoints: tuple[str, ...]
     processes: tuple[ProcessIdentity, ...] = ()
     ready: bool = False
+    key_file: str = ""
+    """The key of a cluster that is shared with other users."""
 
 
 def directory(cluster: str) -> Path:
@@ -151,13 +153,32 @@ def running(cluster: str) -> LocalState | None:
     return _read(path) if _held(path / "lock") else None
 
 
-def endpoints(cluster: str, environ: Mapping[str, str]) -> tuple[str, ...]:
-    """Returns the etcd endpoints of the cluster if it can be seen to run here now, else ()."""
+def visible(cluster: str, environ: Mapping[str, str]) -> LocalState | None:
+    """Works like ``running``, but for this environment, and for any name."""
     root = _root(environ)
     if root is None or not re.fullmatch(NAME, cluster) or not _held(root / cluster / "lock"):
-        return ()
-    state = _read(root / cluster)
-    return state.endpoints if state else ()
+        return None
+    return _read(root / cluster)
+
+
+def endpoints(cluster: str, environ: Mapping[str, str]) -> tuple[str, ...]:
+    """Returns the etcd endpoints of the cluster if it can be seen to run here now, else ()."""
+    return state.endpoints if (state := visible(cluster, environ)) else ()
+
+
+def note_failure(cluster: str, why: str) -> None:
+    """Records why the cluster has stopped by itself, or with "" that it has not."""
+    with contextlib.suppress(ConfigError, OSError), create(cluster, "failure", "wb") as file:
+        file.write(why.encode(errors="replace"))
+
+
+def failure(cluster: str) -> str:
+    with (
+        contextlib.suppress(ConfigError, OSError),
+        _open_regular(directory(cluster) / "failure") as file,
+    ):
+        return file.read(STATE_BYTES_MAX).decode(errors="replace")
+    return ""
 
 
 def clusters() -> list[str]:

@@ -30,6 +30,11 @@ def announced(abilities: wire.Abilities) -> wire.Abilities:
     return _Abilities(**asdict(abilities), cancels_prefetches=abilities.disk)
 
 
+def lists_engines(stats: wire.NodeStats) -> bool:
+    """Returns True if a node accepts ENGINES. One of 0.12 would count it as undecodable."""
+    return not stats.labels.get("version", "").startswith("0.12.")
+
+
 def plain(record: dict[str, Any]) -> dict[str, Any]:
     """Returns a node's record in today's form. Earlier releases get the protocol number 0.
 

@@ -26,8 +26,9 @@ from p2pkv.host.socket_owners import TcpEnd, owner_of
 from p2pkv.host.user_namespace import is_ambiguous
 
 RULE = (
-    "without a key, client and node must run as the same user: give both a key_file (see "
-    "`p2pkv keys`), or set insecure (P2PKV_INSECURE) on both"
+    "without a key, client and node must run as the same user: start a trial with "
+    "`p2pkv up --share`, give both a key_file (see `p2pkv keys`), or set insecure "
+    "(P2PKV_INSECURE) on both"
 )
 _CREDENTIALS = Struct("@iII")
 

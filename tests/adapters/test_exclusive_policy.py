@@ -284,10 +284,12 @@ def test_a_prefix_is_shared_while_another_conversation_that_continues_it_is_cach
 def test_each_change_is_logged_once_with_its_reason(host):
     lines = []
     log = SimpleNamespace(info=lambda text, *values: lines.append(text % values))
-    reporter = StateReporter(log, None, None)
+    facts = {}
+    reporter = StateReporter(log, SimpleNamespace(describe=facts.update), None)
     for _ in range(3):
         reporter.log_change(host.policy)
         host.policy.write_back_failed()
+    assert facts == {"caching": "inclusive"}
     assert lines == [
         f"exclusive caching is on (exclusive): {REASONS[State.EXCLUSIVE]}",
         "exclusive caching is off (backoff): write-backs are slow or fail",

@@ -322,6 +322,8 @@ def test_a_short_loads_timeout_allows_for_a_tcp_retransmission():
 
 def test_prefills_of_a_few_thousand_tokens_give_a_time_estimate_for_long_hits():
     engine = Engine()
+    engine.scheduler.pace.computed(4000 / BLOCK, 30)  # The first may compile kernels.
+    assert engine.scheduler.prefills.token_s(100_000) is None
     engine.scheduler.pace.computed(4000 / BLOCK, 0.4)
     assert engine.scheduler.prefills.token_s(100_000) == pytest.approx(1e-4)
 

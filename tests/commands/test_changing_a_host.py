@@ -114,6 +114,13 @@ def test_an_ambiguous_env_line_is_rejected_with_its_line_number(tmp_path, line):
         settings.read_variables(tmp_path / "env")
 
 
+def test_only_the_option_changes_a_hosts_encryption(host, monkeypatch):
+    monkeypatch.setenv("P2PKV_ENCRYPT", "true")
+    assert not change(host)
+    assert change(host, encrypt="true") == {"P2PKV_ENCRYPT": "true"}
+    assert settings.ticket_for(settings.installed(host)).settings["encrypt"].lower() == "true"
+
+
 @pytest.mark.parametrize("line", ["encrypt = true", "ENCRYPT=true", "export encrypt=true"])
 def test_a_setting_without_its_prefix_is_rejected_with_the_right_spelling(tmp_path, line):
     (tmp_path / "env").write_text(f"UCX_TLS=rc\nPATH=/bin\n{line}\n")

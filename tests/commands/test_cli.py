@@ -5,6 +5,7 @@ from __future__ import annotations
 import base64
 import json
 import os
+import shutil
 import signal
 import socket
 import subprocess
@@ -20,8 +21,10 @@ from typing import Any
 import msgspec
 import psutil
 import pytest
+import yaml
 from clusters import FAILURE_TIMERS, LONG_S, Cluster
 from fakecuda import FakeCuda
+from onduty import get
 from typer.testing import CliRunner
 
 from p2pkv import Client, errors
@@ -621,6 +624,49 @@ def test_a_detached_cluster_runs_until_down_and_a_second_up_is_rejected(
     assert set(json.loads(stopped)["stopped"]) == {"etcd", "n1", "n2"}
     assert all(gone(pid) for pid in pids_of(ready).values())
     assert invoke("down").exit_code == 3
+
+
+@pytest.mark.processes
+def test_a_shared_trial_serves_whoever_has_its_folder(tmp_path: Path) -> None:
+    command = Command("up", "--share", "--nodes=1", "--memory=32MiB", "--bucket-count=16", "--json")
+    ready = command.line()
+    assert invoke("put", "a", "1").exit_code == 0  # Its own user's commands find the key.
+    mounted = shutil.copytree(ready["shared"], tmp_path / "mounted")
+    elsewhere = {"XDG_STATE_HOME": str(tmp_path / "other"), "P2PKV_DIRECTORY": str(mounted)}
+    assert invoke("get", "a", env=elsewhere).stdout == "1"
+    assert invoke("engines", env=elsewhere).exit_code == 0
+    keyless = invoke("get", "a", f"--etcd-endpoints={ready['etcd_endpoints'][0]}", env=elsewhere)
+    assert keyless.exit_code == 2
+    (job,) = yaml.safe_load((mounted / "prometheus.yml").read_text())["scrape_configs"]
+    (target,), token = job["static_configs"][0]["targets"], job["authorization"]["credentials"]
+    assert get(f"http://{target}", "/metrics", Authorization=f"Bearer {token}")[0] == 200
+    assert not any(
+        path.stat().st_mode & 0o77 for path in mounted.iterdir() if "toml" not in path.name
+    )
+    assert command.end(signal.SIGTERM) == 0
+    assert [path.name for path in Path(ready["shared"]).iterdir()] == ["key"]
+
+
+@pytest.mark.processes
+def test_status_names_the_log_of_a_trials_last_node() -> None:
+    command = Command("up", "--nodes=1", "--memory=32MiB", "--bucket-count=16", "--json")
+    os.kill(pids_of(command.line())["n1"], signal.SIGKILL)
+    assert command.end() == 1
+    assert "no node was left: see " in (said := invoke("status", "--timeout=1").stderr)
+    assert "n1.log" in said
+    invoke("down")
+    assert "n1.log" not in invoke("status", "--timeout=1").stderr
+
+
+@pytest.mark.processes
+def test_a_reader_that_has_left_causes_no_error(tmp_path: Path) -> None:
+    reader, writer = os.pipe()
+    os.close(reader)
+    command = [sys.executable, "-m", "p2pkv.cli", "keys", "new", str(tmp_path / "key")]
+    buffered = os.environ | {"PYTHONUNBUFFERED": ""}
+    done = subprocess.run(command, stdout=writer, stderr=subprocess.PIPE, env=buffered, check=False)
+    os.close(writer)
+    assert (done.returncode, done.stderr) == (0, b"")
 
 
 @pytest.mark.long

@@ -421,3 +421,43 @@ tests:
       - expr: *firing
         eval_time: 66m
         exp_samples: []
+
+  - name: an engine whose lookups all fail has no cluster, unlike one that has lost a node
+    interval: 1m
+    input_series:
+      - {series: 'up{job="p2pkv",instance="a"}', values: 1x30}
+      - {series: 'vllm:p2pkv_lookups_total{job="vllm",instance="lost",engine="0"}', values: 0+60x30}
+      - {series: 'vllm:p2pkv_lookups_unavailable_total{job="vllm",instance="lost",engine="0"}', values: 0+60x30}
+      - {series: 'vllm:p2pkv_lookups_total{job="vllm",instance="partly",engine="0"}', values: 0+60x30}
+      - {series: 'vllm:p2pkv_lookups_unavailable_total{job="vllm",instance="partly",engine="0"}', values: 0+20x30}
+      - {series: 'vllm:p2pkv_lookups_total{job="vllm",instance="idle",engine="0"}', values: 5x30}
+      - {series: 'vllm:p2pkv_lookups_unavailable_total{job="vllm",instance="idle",engine="0"}', values: 5x30}
+      - {series: 'sglang:p2pkv_lookups_total{job="sglang",instance="linked"}', values: 0+60x30}
+      - {series: 'sglang:p2pkv_lookups_unavailable_total{job="sglang",instance="linked"}', values: 0+60x30}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 8m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 15m
+        exp_samples:
+          - {labels: '{alertname="P2pkvEngineWithoutCluster",instance="lost"}', value: 1}
+          - {labels: '{alertname="P2pkvEngineWithoutCluster",instance="linked"}', value: 1}
+
+  - name: a busy model that only saves, but not one whose decode engines load on another node
+    interval: 5m
+    input_series:
+      - {series: 'up{job="p2pkv",instance="a"}', values: 1x30}
+      - {series: 'p2pkv_engine_tokens_total{job="p2pkv",instance="a",model="alone",outcome="saved"}', values: 0+50000x30}
+      - {series: 'p2pkv_engine_tokens_total{job="p2pkv",instance="a",model="alone",outcome="loaded"}', values: 0x30}
+      - {series: 'p2pkv_engine_tokens_total{job="p2pkv",instance="a",model="quiet",outcome="saved"}', values: 0+500x30}
+      - {series: 'p2pkv_engine_tokens_total{job="p2pkv",instance="a",model="split",outcome="saved"}', values: 0+50000x30}
+      - {series: 'p2pkv_engine_tokens_total{job="p2pkv",instance="b",model="split",outcome="loaded"}', values: 0+500x30}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 60m
+        exp_samples: []
+      - expr: count by (alertname, model) (ALERTS{alertstate="firing"})
+        eval_time: 90m
+        exp_samples:
+          - {labels: '{alertname="P2pkvSavesWithoutLoads",model="alone"}', value: 1}

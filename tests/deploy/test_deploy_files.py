@@ -518,16 +518,19 @@ def test_promtool_accepts_the_configuration_and_the_dashboards_queries(tmp_path)
 
 
 def test_the_dashboard_uses_metrics_that_the_engines_export():
+    from p2pkv.adapters.blocks.tally import COUNTS
     from p2pkv.adapters.sglang import counters
 
-    # vLLM's Rust frontend exports none of ours.
-    exported = {f"sglang:p2pkv_{name}" for name in counters.BY_STATE}
-    assert set(re.findall(r"\w+:p2pkv_\w+", json.dumps([DASHBOARD, ALERTS]))) == exported
+    # vLLM's Rust frontend exports none of ours, so only what no node can know comes from there.
+    exported = {f"sglang:p2pkv_{name}" for name in counters.TEXTS}
+    assert set(re.findall(r"\w+:p2pkv_\w+", json.dumps(DASHBOARD))) <= exported
+    exported |= {f"vllm:p2pkv_{name}_total" for name in COUNTS if name.startswith("lookups")}
+    assert set(re.findall(r"\w+:p2pkv_\w+", json.dumps(ALERTS))) <= exported
 
 
 @pytest.mark.processes
-@pytest.mark.parametrize(("lookups", "shown"), [(60, 0.25), (0, 1)])
-def test_the_dashboards_hit_rate_is_that_of_engines_while_they_look_up(tmp_path, lookups, shown):
+@pytest.mark.parametrize(("tokens", "lookups", "shown"), [(60, 60, 0.75), (0, 60, 0.25), (0, 0, 1)])
+def test_the_dashboards_hit_rate_is_that_of_engines_if_any(tmp_path, tokens, lookups, shown):
     (panel,) = (panel for panel in DASHBOARD["panels"] if panel["title"] == "Hit rate")
     query = panel["targets"][0]["expr"]
     for variable, value in {"$__rate_interval": "5m", "$job": "j", "$node": ".*"}.items():
@@ -537,6 +540,8 @@ def test_the_dashboards_hit_rate_is_that_of_engines_while_they_look_up(tmp_path,
         'p2pkv_misses_total{job="j"}': 0,
         'p2pkv_engine_keys_total{job="j",outcome="found"}': lookups,
         'p2pkv_engine_keys_total{job="j",outcome="missed"}': 3 * lookups,
+        'p2pkv_engine_prompt_tokens_total{job="j",source="own"}': 3 * tokens,
+        'p2pkv_engine_prompt_tokens_total{job="j",source="computed"}': tokens,
     }
     case = {
         "interval": "1m",

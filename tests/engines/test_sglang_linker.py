@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+from collections import Counter
 from contextlib import ExitStack, closing
 from typing import Any, NamedTuple
 
@@ -12,6 +13,10 @@ from sglang_engine import Engine, tiny_model_of
 from sglang_linked import MARKS, MODES, PAGE, Linked, parts_of, with_linker
 from test_distributed_serving import MTP, deepseek
 from test_sglang_cache_kinds import DRAFT, KINDS
+
+from p2pkv.commands import survey
+from p2pkv.protocol.wire import EngineQuery
+from p2pkv.server.monitoring.shares import PromptTokens
 
 pytestmark = MARKS
 
@@ -128,6 +133,44 @@ def test_chats_that_exceed_the_pool_hit_on_both_engines_with_the_right_output(fl
         assert (loaded >= CHATS * 2 * PAGE) == (turn > 0), (turn, loaded)
         # The engine's own saves end before the next turn, so that its hits are certain.
         engine.wait_until_idle()
+
+
+def test_the_reported_shares_are_sglangs_own(fleet, kv):
+    def of_node(query, is_wanted):
+        def response():
+            lists = survey.engine_lists(fleet.cluster.client_config(), query).values()
+            return next(filter(is_wanted, lists), None)
+
+        return fleet.cluster.wait(response, "a report")
+
+    def after(ask):
+        """Returns the sums once this request of each engine, and so all before it, has arrived."""
+        for engine in fleet[2:]:
+            ask(engine, text(length := lengths.pop()))
+            latest = [{"computed": length}]
+            of_node(EngineQuery(""), lambda n, it=latest: [r.tokens for r in n.requests[:1]] == it)
+        engines = of_node(EngineQuery(), lambda node: node.engines).engines
+        return PromptTokens.of(engine.counts for engine in engines)
+
+    lengths = list(range(2, PAGE))
+    theirs = Counter()
+
+    def ask(engine, prompt):
+        scored = score(engine, prompt)
+        theirs.update(loaded=scored.loaded, own=scored.cached - scored.loaded)
+        theirs["computed"] += len(prompt) - scored.cached
+        return prompt + scored.tokens + text(TURN_TOKENS)
+
+    before, prompts = after(score), [text(400) for _ in range(CHATS)]
+    for engine in fleet.first, fleet.first, fleet.second:
+        engine.caching.force("exclusive")
+        prompts = [ask(engine, prompt) for prompt in prompts]
+    ask(fleet.second, prompts[-1])
+    ours = after(ask)
+    assert {name: getattr(ours, name) - getattr(before, name) for name in theirs} == theirs
+    assert all(theirs.values())
+    for source in ("local", "recall"):
+        assert ours.loaded_from[source] > before.loaded_from.get(source, 0)
 
 
 def test_the_output_depends_on_each_stored_part(fleet, kv):

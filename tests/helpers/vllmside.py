@@ -107,7 +107,8 @@ class Store:
         self.client = SimpleNamespace(
             register_buffer=RegisteredMemory().register, locate=lambda keys: [None] * len(keys)
         )
-        self.client.router = SimpleNamespace(table=None)
+        self.client.router, self.client._driver = SimpleNamespace(table=None), None
+        self.client._ops = SimpleNamespace(memories=lambda keys: [], stored_key=lambda key: key)
         self.host = SimpleNamespace(label="", has=lambda keys: [False] * len(keys))
         self.host.has_in_memory = lambda keys: self.host.has(keys)
         self.asked = 0
@@ -181,6 +182,8 @@ class Pool:
     @property
     def held(self) -> list[int]:
         return [block.ref_cnt for block in self.blocks]
+
+    def get_cached_block(self, name: bytes, groups: Sequence[int]) -> None: ...
 
     def get_num_free_blocks(self) -> int:
         return self.held.count(0)

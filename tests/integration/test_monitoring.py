@@ -25,7 +25,7 @@ from p2pkv.adapters.cache import Cache, CacheConfig
 from p2pkv.adapters.keys import BlockKeys, Fingerprint
 from p2pkv.cli import app
 from p2pkv.protocol.vllm_usage import REPORT_NAMES_MAX, SERIES, to_report
-from p2pkv.protocol.wire import USAGE, Usage
+from p2pkv.protocol.wire import USAGE, EngineInfo, Usage
 from p2pkv.server.monitoring import catalog, prometheus
 
 pytestmark = pytest.mark.slow
@@ -374,6 +374,9 @@ def test_the_status_page_shows_a_node_failure_and_the_recovery(etcd, tmp_path):
             loads |= {"loaded_bytes": 800, "local_bytes": 600}
             for name in "abcdefghij":  # Each fingerprint has its own node, so n2 counts some.
                 kv.report_usage(Usage(name, ODD_NAME, loads))
+            tokens = {"prompt:own": 5, "prompt:remote": 3, "prompt:computed": 2}
+            engine = EngineInfo("e", "gpu-7", 1, "vLLM 1", "1", "shm", True, "exclusive")
+            kv.report_usage(Usage("a", ODD_NAME, tokens | {"computed:evicted": 2}, engine))
         pages = urls(cluster)
         tab.call("Page.navigate", url=pages["n0"])
         shows("#buckets", r"(?s)16 with 2 copies.*nothing to move")
@@ -382,6 +385,9 @@ def test_the_status_page_shows_a_node_failure_and_the_recovery(etcd, tmp_path):
         shows("#tiles", r"Local loads\s+75")
         shows("#engines", r"75(\.0)?%")
         shows("#engines", "2,500,000 prompt tokens were loaded .* saved about 70 s")
+        shows("#engines", r"(?s)gpu-7.*SHM.*direct.*exclusive.*50% / 30% / 20%.*running")
+        shows("#tiles", r"Hit rate\s+80\.0%")
+        shows("#prompts", r"(?s)50\.0%.*another host 30\.0%.*evicted 20\.0%.*more memory")
         shows("#nodes", r"\d% busy")
         shows("#sizing", "too little traffic")
         with cluster.client() as kv:

@@ -25,7 +25,7 @@ from p2pkv.calls.operations.removals import RemovalCursor
 from p2pkv.calls.tensors import cuda, gpu_arena, staging
 from p2pkv.cli import app
 from p2pkv.errors import Miss, PermissionDenied, ProtocolError, TooLarge
-from p2pkv.protocol.wire import Touching, TouchSpan, Usage
+from p2pkv.protocol.wire import EngineInfo, RequestUsage, Touching, TouchSpan, Usage
 from p2pkv.server.monitoring.engines import TENANT_KEPT_MAX
 from p2pkv.store.digests import key_hash
 from p2pkv.testing.waiting import wait_for
@@ -323,6 +323,17 @@ def test_a_tenants_engines_are_counted_apart_and_displace_no_others(cluster, adm
     found = {engine["fingerprint"]: engine["counts"]["found_keys"] for engine in engines}
     assert (found["f"], found["a/f"]) == (1, 1000)
     assert len(found) <= 1 + 2 * TENANT_KEPT_MAX
+
+
+def test_a_tenant_sees_only_its_own_engines_and_requests(cluster, admin, a):
+    for name, kv in {"of-admin": admin, "of-a": a}.items():
+        kv.stats()  # A report needs the ring.
+        engine, request = EngineInfo(name, name, 1, "vLLM", "1"), RequestUsage(name, 0, {}, {})
+        assert kv.report_usage(Usage("f", "m", {}, engine, [request]))
+    for tenant, visible in {"a": {"of-a"}, "": {"of-a", "of-admin"}}.items():
+        for arguments, field in ((["engines"], "engines"), (["explain", "of-"], "requests")):
+            shown = json.loads(command(cluster, *arguments, "--json", tenant=tenant).stdout)
+            assert {each["id"] for each in shown[field]} == visible
 
 
 def test_nodes_label_vllms_counters_with_the_sessions_tenant(cluster, admin, a):

@@ -127,6 +127,8 @@ class Found:
     outcomes: list[Any] = field(default_factory=list)
     """For the metrics, this has True for each block of the hit, and False or the error for each
     later one."""
+    seconds: float = 0.0
+    """The lookup's duration."""
     _are_local: tuple[tuple[int, int], list[bool]] | None = None
 
     def local_blocks(self, start: int, end: int) -> list[bool]:

@@ -21,7 +21,8 @@ from functools import partial
 from p2pkv.adapters.blocks import hinted
 from p2pkv.adapters.blocks.disk_hits import prefetch_hit
 from p2pkv.adapters.blocks.hits import DiskDecision, Found, LookupQuery, RequestLookups
-from p2pkv.adapters.blocks.layer_groups import Presence
+from p2pkv.adapters.blocks.layer_groups import LayerGroups, Presence
+from p2pkv.adapters.blocks.prompt_accounts import PromptAccounts
 from p2pkv.adapters.blocks.request_blocks import RequestBlocks
 from p2pkv.adapters.blocks.sequence_keys import SequenceKeys
 from p2pkv.adapters.blocks.tally import Tally
@@ -29,6 +30,7 @@ from p2pkv.adapters.blocks.written_blocks import WrittenBlocks
 from p2pkv.adapters.cache import Cache
 from p2pkv.adapters.cache.disk_prefetcher import DiskPrefetcher
 from p2pkv.adapters.cache.job_pool import Job
+from p2pkv.adapters.cache.prompts import PromptCounter
 from p2pkv.adapters.placement.lookup import NotAwaited
 from p2pkv.adapters.placement.placer import Placer
 from p2pkv.errors import DeadlineExceeded, P2PKVError
@@ -75,6 +77,11 @@ class Lookups:
         self._inline_keys = 0
         self._deferred_tokens = 0
         """The total tokens of the requests that this step has deferred for their lookups."""
+
+    def accounts(self, layers: LayerGroups) -> PromptAccounts:
+        """Returns a new record of where the prompt tokens of requests came from."""
+        counter = PromptCounter(self._cache.usage)
+        return PromptAccounts(layers, counter, lambda: self._placer.toucher.is_full)
 
     def end_step(self) -> None:
         self._wait_left_s, self._deferred_tokens, self._of_step = self._wait_s, 0, set()
@@ -336,6 +343,7 @@ class Lookups:
 
     def _count(self, found: Found, began: float) -> None:
         seconds, unavailable = max(0.0, time.perf_counter() - began), int(not found.complete)
+        found.seconds = seconds
         self._cache.savings.spent(seconds)
         self._tally.add(
             lookups=1,

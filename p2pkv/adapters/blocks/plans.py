@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence, Set
 from itertools import chain
+from operator import attrgetter
 from typing import NamedTuple
 
 from p2pkv.adapters.keys import HASHED, Fingerprint
@@ -108,6 +109,13 @@ class WorkerFacts(NamedTuple):
     """Which layers are replicated on how many ranks, or "" if one count is used for all layers."""
 
 
+class CopyPath(NamedTuple):
+    """How a worker's blocks move; see ``wire.EngineInfo``."""
+
+    transport: str
+    is_direct: bool
+
+
 class SavesDone:
     """The workers' report after a step. ``counts`` maps each save's job number to the number of
     workers that have finished it."""
@@ -118,6 +126,7 @@ class SavesDone:
         failed: Iterable[int] = (),
         loads: Iterable[tuple[int, int, float, int | None]] = (),
         is_behind: bool = False,
+        path: CopyPath | None = None,
     ) -> None:
         self.counts = Counter(counts)
         self.failed = set(failed)
@@ -126,6 +135,8 @@ class SavesDone:
         """The blocks, bytes, seconds and local blocks of each load that has finished meanwhile."""
         self.is_behind = is_behind
         """True if some worker's saves do not keep up with the engine."""
+        self.path = path
+        """The path of a recent transfer. Workers report it only now and then."""
 
     def aggregate(self, other: SavesDone) -> SavesDone:
         return SavesDone(
@@ -133,4 +144,5 @@ class SavesDone:
             self.failed | other.failed,
             self.loads + other.loads,
             self.is_behind or other.is_behind,
+            min(filter(None, (self.path, other.path)), key=attrgetter("is_direct"), default=None),
         )

@@ -6,14 +6,17 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Protocol
 
 from p2pkv.adapters.blocks.hits import Found, RequestLookups
 from p2pkv.adapters.blocks.layer_groups import LayerGroups
 from p2pkv.adapters.blocks.request_blocks import RequestBlocks
+from p2pkv.adapters.blocks.tally import Tally
+from p2pkv.adapters.cache import Cache
 from p2pkv.adapters.cache.cost_model import CostModel
-from p2pkv.adapters.exclusive.recalls import Recalls, RecallWait
+from p2pkv.adapters.exclusive.recalls import Outcome, Recalls, RecallWait
+from p2pkv.clock import SECOND_NS
 
 
 class Recalling(Protocol):
@@ -35,6 +38,16 @@ def names_from(layers: LayerGroups, hashes: Sequence[bytes], start: int, end: in
     """Returns the names that a recall has for a prompt's tokens ``start:end``."""
     each, size = name_tokens(layers) // layers.hash_tokens, layers.hash_tokens
     return list(hashes[start // size + each - 1 : end // size : each])
+
+
+def recall_counter(cache: Cache, tally: Tally) -> Callable[[Outcome, int], None]:
+    """Returns the ``count`` of ``Recalls``."""
+
+    def count(outcome: Outcome, waited_ns: int) -> None:
+        tally.count_recall(outcome, waited_ns)
+        cache.savings.spent(waited_ns / SECOND_NS)
+
+    return count
 
 
 class RecallRequester:

@@ -38,7 +38,7 @@ COUNTS = {
     "load_failed_blocks": "Blocks that were found but could not be loaded, and were recomputed",
     "loaded_tokens": "Tokens of prompts that were loaded instead of computed",
     "avoided_seconds": "The estimated time that computing the loaded tokens would have taken",
-    "overhead_seconds": "The summed time of lookups and loads, during which the engine computes",
+    "overhead_seconds": "The summed time of lookups, recalls and loads, while the engine computes",
     "saved_blocks": "Blocks that were saved, counted once for each worker",
     "saved_bytes": "Bytes of the blocks that were saved",
     "save_seconds": "Time spent saving blocks",

@@ -15,7 +15,8 @@ Start with the class ``Cache``, in ``cache.py``. A call passes through these mod
 The other modules collect statistics, and never change the result of a lookup, load or save:
 
     hit_counts   counts each block of a request once, as a hit or as a miss
-    usage        reports an engine's counters to a node, for the cluster's metrics
+    prompts      counts each request's prompt tokens by their source
+    usage        reports an engine and its counters to a node, for the cluster's metrics
     savings      estimates the prefill time that loads have saved
     misses       implements ``why_miss``
     key_history  records recent operations on keys, and derives the reason for a miss

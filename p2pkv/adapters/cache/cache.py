@@ -108,15 +108,16 @@ class Cache:
     ) -> None:
         self.client = client
         self.config = config = config or CacheConfig()
-        self.usage = Reporter(client)
-        self._access, self._announcer = ClientAccess(client), Announcer(client)
+        self.usage = usage = Reporter(client)
+        self._access = ClientAccess(client)
+        self._announcer = Announcer(client, lambda found: usage.describe(unshared=found))
 
         # These are meant for p2pkv's own adapters.
         self.calls = calls = GuardedCalls(client, config, self._announcer.renew_soon, write_once)
         self.host = ThisHost(client, calls.health, host)
         self.survey = NodeSurvey(client, self.host, config.probe_timeout_s, calls.note_silent)
         calls.follow_ring = self.survey.follow_ring
-        self.savings = Savings(self.usage)
+        self.savings = Savings(usage)
         self.counts_savings = True
         """An adapter with a better estimate of the time saved turns this off, and updates
         ``savings`` itself."""
@@ -190,11 +191,14 @@ class Cache:
         the background and logs that error instead.
         """
         self.usage.count_as(fingerprint)
-        self._announcer.announce(fingerprint, settings or {}, wait, blocks_per_group)
+        self.usage.describe(blocks_per_group=blocks_per_group or 0)
+        name = self.usage.model
+        self._announcer.announce(fingerprint, settings or {}, wait, blocks_per_group, name)
 
     def announce_update(self, fingerprint: Fingerprint) -> None:
         """Registers the engine's new fingerprint after a weight update. Does not block."""
         self.usage.count_as(fingerprint)
+        self.usage.describe(unshared={})
         self._announcer.announce_update(fingerprint)
 
     # -- lookups

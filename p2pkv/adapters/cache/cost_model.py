@@ -18,7 +18,7 @@ from __future__ import annotations
 
 from collections import OrderedDict, deque
 from collections.abc import Callable, Hashable, Iterable, Sequence
-from statistics import median
+from statistics import median, median_low
 
 from p2pkv.clock import SECOND_NS
 
@@ -148,6 +148,12 @@ class CostModel:
     def measured_s(self) -> float | None:
         """Returns the measured prefill seconds per block, or None with too few samples."""
         return self.block_s if self._prefills >= SAMPLES_MIN else None
+
+    @property
+    def warm_block_s(self) -> float | None:
+        """Works like ``block_s``, but errs low, since an engine's first prefill may compile
+        kernels. So it needs two prefills."""
+        return median_low(s for _, s in self._computed) if self._prefills > 1 else None
 
     @property
     def always_loads(self) -> bool:

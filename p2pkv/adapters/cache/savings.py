@@ -1,8 +1,8 @@
 """Estimates the prefill time that the store saves, for the log and the engine and cluster metrics.
 
-The estimate is the number of loaded tokens times the engine's recent prefill time per token. Lookup
-and load times are reported separately and are not subtracted, since they overlap with each other
-and with the engine's steps.
+The estimate is the number of loaded tokens times the engine's recent prefill time per token.
+Lookup, recall and load times are reported separately and are not subtracted, since they overlap
+with each other and with the engine's steps.
 
 As vLLM's offloading tier, the estimate also includes the time that a prompt waited while other
 requests decoded. SGLang, and an engine that has not yet timed the prefill of a similarly long
@@ -41,7 +41,7 @@ class Savings:
         self._log_at = 0
 
     def spent(self, seconds: float) -> None:
-        """Counts the time of a lookup or a load."""
+        """Counts the time of a lookup, a recall or a load."""
         self.listener(overhead_seconds=seconds)
         with self._lock:
             self._add(overhead_microseconds=round(seconds * 1e6))

@@ -1,24 +1,39 @@
-"""Reports an engine's hit, load, save and drop counters to a node, for the cluster's metrics."""
+"""Reports an engine, its counters and its requests to a node, for the cluster's monitoring."""
 
 from __future__ import annotations
 
+import os
 import re
+import secrets
+import socket
 import threading
-from collections import Counter
+import time
+from collections import Counter, deque
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from random import SystemRandom
-from typing import cast
+from typing import Any, cast
 
+from msgspec.structs import replace
+
+from p2pkv._version import __version__
 from p2pkv.adapters.keys import PLACED, BlockKeys, Fingerprint
 from p2pkv.client import Client
 from p2pkv.client_access import Key
 from p2pkv.errors import P2PKVError
 from p2pkv.protocol.vllm_usage import REPORT_NAMES_MAX
-from p2pkv.protocol.wire import Usage
+from p2pkv.protocol.wire import (
+    ENGINE_HEARTBEAT_S,
+    REPORT_REQUESTS_MAX,
+    EngineInfo,
+    RequestUsage,
+    Usage,
+)
 
 EVERY_S = 2.0
 TIMEOUT_S = 0.25
+REQUESTS_MAX = 4096
+"""Only the latest of the requests that await their report are kept. Their counts are not lost."""
 
 
 class Reporter:
@@ -37,8 +52,23 @@ class Reporter:
         self._lock = threading.Lock()
         self._counts: Counter[str] = Counter()
         self._sources: list[Callable[[], Mapping[str, int]]] = []
+        self._engine: EngineInfo | None = None
+        self._facts: dict[str, Any] = {}
+        self._requests: deque[RequestUsage] = deque(maxlen=REQUESTS_MAX)
+        self._reported: tuple[object, float] = None, 0.0
+        """What the last report has said of the engine, and when."""
         self._closed = threading.Event()
         self._thread: threading.Thread | None = None
+
+    def list_engine(self, software: str, host: str = "") -> None:
+        """Makes the cluster list this process as an engine, which then reports even when idle."""
+        host, pid = (host or socket.gethostname())[:256], os.getpid()
+        self._engine = EngineInfo(secrets.token_hex(8), host, pid, software, __version__)
+        self.add_counts({})  # Starts the thread.
+
+    def describe(self, **facts: Any) -> None:
+        """Sets fields of the engine's ``wire.EngineInfo``."""
+        self._facts.update(facts)
 
     def count_as(self, fingerprint: Fingerprint, *, tokens: bool = True) -> None:
         """Labels subsequent usage reports with this fingerprint's digest and model name.
@@ -82,9 +112,11 @@ class Reporter:
             tokens = blocks * self._block_tokens
             self.add_counts({f"{outcome}_keys": keys, f"{outcome}_tokens": tokens})
 
-    def add_counts(self, counts: Mapping[str, int]) -> None:
-        """Adds to the counters that ``wire.USAGE`` names."""
+    def add_counts(self, counts: Mapping[str, int], request: RequestUsage | None = None) -> None:
+        """Adds to the counters that ``wire.USAGE`` names, for a ``request`` or for none."""
         with self._lock:
+            if request:
+                self._requests.append(request)
             for name, count in counts.items():
                 self._counts[name] = self._counts.get(name, 0) + count
             if self._thread is None and not self._closed.is_set():
@@ -102,21 +134,35 @@ class Reporter:
     def _run(self) -> None:
         while not self._closed.wait(EVERY_S * SystemRandom().uniform(0.5, 1.0)):
             self._report()
+        self.describe(is_stopping=True)
         self._report()
 
     def _report(self) -> None:
         for take in self._sources:
             self.add_counts(take())
         with self._lock:
-            pending = list((+self._counts).items())
+            pending, requests = list((+self._counts).items()), list(self._requests)
         names = self._names or ("none", self.model[-256:])
+        engine = self._engine and replace(self._engine, **self._facts)
+        (said, said_at), now = self._reported, time.monotonic()
+        is_due = engine and ((names, engine) != said or now - said_at >= ENGINE_HEARTBEAT_S)
         with suppress(P2PKVError):
-            for start in range(0, len(pending), REPORT_NAMES_MAX):
-                counts = dict(pending[start : start + REPORT_NAMES_MAX])
-                if not self._client.report_usage(Usage(*names, counts), timeout=TIMEOUT_S):
+            while pending or requests or is_due:
+                counts, some = dict(pending[:REPORT_NAMES_MAX]), requests[:REPORT_REQUESTS_MAX]
+                usage = Usage(*names, counts, engine, some)
+                if not self._client.report_usage(usage, timeout=TIMEOUT_S):
                     return
-                with self._lock:
-                    self._counts.subtract(counts)
+                del pending[: len(counts)], requests[: len(some)]
+                self._reported, is_due = ((names, engine), now), False
+                self._forget(counts, some)
+
+    def _forget(self, counts: Mapping[str, int], requests: Sequence[RequestUsage]) -> None:
+        with self._lock:
+            self._counts.subtract(counts)
+            for request in requests:
+                # A full queue may have dropped it meanwhile.
+                if self._requests and self._requests[0] is request:
+                    self._requests.popleft()
 
     def close(self, timeout_s: float) -> bool:
         """Reports the remaining counts, and returns True if the thread exited in time."""

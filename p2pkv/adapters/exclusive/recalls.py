@@ -109,6 +109,7 @@ class RecallWait:
     """It may wait this much longer for them."""
     asked: set[tuple[int, int]] = field(default_factory=set)
     """The holder and the ``start`` of each recall. None is repeated, so the recalls end."""
+    waited_ns: int = 0
     holder: int = 0
     began: int = 0
     number: int = 0
@@ -212,6 +213,7 @@ class Recalls:
         if wait.outcome in (Outcome.TIMED_OUT, Outcome.REFUSED):
             self._post(wait.holder, Missed(self.engine, wait.tokens))
         wait.left_ns -= now - wait.began
+        wait.waited_ns += now - wait.began
         self._count(wait.outcome, now - wait.began)
         self.cancel(wait)
         return True

@@ -39,11 +39,13 @@ class StateReporter:
         self._log, self._usage, self._count = log, usage, count
         # Every engine starts in this state, so it is not logged.
         self._logged = State.NO_NODE
+        usage.describe(caching="inclusive")
 
     def log_change(self, policy: Policy) -> None:
         if (state := policy.state) is not self._logged:
             self._logged, reason = state, policy.disabled_by or REASONS[state]
             mode = "on" if state is State.EXCLUSIVE else "off"
+            self._usage.describe(caching="exclusive" if state is State.EXCLUSIVE else "inclusive")
             self._log.info("exclusive caching is %s (%s): %s", mode, state.value, reason)
 
     def count_request(self, policy: Policy) -> None:

@@ -18,6 +18,7 @@ from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from functools import partial
 from random import SystemRandom
+from textwrap import shorten
 from typing import TypeVar
 
 import msgspec
@@ -29,6 +30,8 @@ from p2pkv.adapters.keys import Fingerprint
 from p2pkv.client import Client
 from p2pkv.client_access import NEIGHBOURS
 from p2pkv.errors import ConfigError, P2PKVError, PermissionDenied
+from p2pkv.protocol.wire import UNSHARED_MAX
+from p2pkv.server.monitoring.formatting import printable
 
 log = logs.logger(__name__)
 
@@ -41,12 +44,15 @@ SETTINGS_RECORDS = "kv-settings/"
 GROUP_RECORDS = "kv-groups/"
 """The prefix of the keys that hold ``blocks_per_group``. A fingerprint's digest and the value
 follow it. The option changes keys but no fingerprint."""
+NAME_RECORDS = "kv-names/"
+"""The prefix of the keys that hold a model's served name. A fingerprint's digest follows it."""
 COPIES = "{kv-records}"
 """The key of a record's copy begins with this hash tag."""
 SHOWN = "/shown"
 """The key suffix of settings that ``shown`` has redacted."""
 WEIGHTS, SETTINGS = "weights", "settings"
 """The names of these two digests in a fingerprint's ``extra``."""
+NAMESPACE = "namespace"
 UPDATE_TTL_S = 600.0
 """The TTL of a fingerprint record written after a weight update. Training produces a new
 fingerprint in each step, so these records must expire. An engine renews only its current record.
@@ -69,12 +75,18 @@ node."""
 
 
 class Announcer:
-    """Writes and renews one engine's fingerprint record, on a thread that ``announce`` starts."""
+    """Writes and renews one engine's fingerprint record, on a thread that ``announce`` starts.
+
+    ``compared`` gets the result of ``unshared`` after each comparison with the other records.
+    """
 
     _mine: Fingerprint
 
-    def __init__(self, client: Client) -> None:
-        self._client = client
+    def __init__(
+        self, client: Client, compared: Callable[[dict[str, str]], None] = lambda found: None
+    ) -> None:
+        self._client, self._on_compared = client, compared
+        self._name = ""
         self._failure_log = FailureLog(log, REMIND_NS)
         self._settings: Mapping[str, str] = {}
         self._blocks_per_group: int | None = None
@@ -93,11 +105,12 @@ class Announcer:
         settings: Mapping[str, str],
         wait: bool = True,
         blocks_per_group: int | None = None,
+        name: str = "",
     ) -> None:
-        """See ``Cache.announce``."""
+        """See ``Cache.announce``. The engine serves its model under this ``name``."""
         log.info("fingerprint %s: %s", mine.digest(), mine)
         self._mine, self._settings, self._compared = mine, shown(settings), False
-        self._blocks_per_group = blocks_per_group
+        self._blocks_per_group, self._name = blocks_per_group, name
         self._logged_lines = set()
         if wait:
             self._renew()
@@ -166,6 +179,7 @@ class Announcer:
             return
         self._compared = True
         check_same(mine, records.get(mine.digest()))
+        self._on_compared(unshared(mine, records, settings))
         lines = dict.fromkeys(others_of_model(mine, records, settings), logging.WARNING)
         for theirs in groups:
             line = (
@@ -204,6 +218,9 @@ class Announcer:
                 self._put(settings_key, msgspec.json.encode(self._settings))
             if (group := self._blocks_per_group) and not self._updated:
                 self._put(f"{GROUP_RECORDS}{mine.digest()}/{group}", msgspec.json.encode(group))
+            if self._name:  # A new deployment's name replaces that of the last one.
+                name = msgspec.json.encode({"model": self._name})
+                self._put(NAME_RECORDS + mine.digest(), name, ttl, replaces=not self._compared)
             was_missing = self._put(key, msgspec.json.encode(mine), ttl)
         except PermissionDenied:
             self._may_write = False
@@ -211,9 +228,13 @@ class Announcer:
         self._may_write = True
         return was_missing
 
-    def _put(self, key: str, value: bytes, ttl: float | None = None) -> bool:
+    def _put(
+        self, key: str, value: bytes, ttl: float | None = None, *, replaces: bool = False
+    ) -> bool:
         """Writes a record, and its copy in a large cluster. Returns True if it was missing."""
-        put = partial(self._client.put, if_absent=True, soft_pin=True, ttl=ttl, timeout=TIMEOUT_S)
+        put = partial(
+            self._client.put, if_absent=not replaces, soft_pin=True, ttl=ttl, timeout=TIMEOUT_S
+        )
         was_missing = put(key, value) > 0
         return put(COPIES + key, value) > 0 if self._scale > 1 else was_missing
 
@@ -290,18 +311,38 @@ def others_of_model(
     Each line lists the differences. ``settings`` maps settings digests to redacted settings, so
     that the line can name the individual settings that differ.
     """
-    known, lines = settings or {}, []
+    lines = []
     for digest, other in sorted(_with_same_weights(mine, records).items()):
-        ours, theirs = (known.get(_extra(each, SETTINGS)) for each in (mine, other))
-        found = mine.differences(other)
-        named = differences(ours, theirs) if ours and theirs else []
-        if named:
-            found = _without_settings(mine).differences(_without_settings(other)) + named
-        more = ["and more"] if len(found) > DIFFERENCES_SHOWN_MAX else []
+        fields, named = _differences(mine, other, settings or {})
+        more = ["and more"] if len(found := fields + named) > DIFFERENCES_SHOWN_MAX else []
         text = "; ".join([*found[:DIFFERENCES_SHOWN_MAX], *more])
         line = f"blocks of {digest} are not shared: {text}" + (f". {ADVICE}" if named else "")
         lines.append(line if line.isprintable() else ascii(line))
     return lines
+
+
+def unshared(
+    mine: Fingerprint, records: Mapping[str, Fingerprint], settings: Mapping[str, Mapping[str, str]]
+) -> dict[str, str]:
+    """Works like ``others_of_model``, but briefly, and only within this engine's namespace."""
+    found: dict[str, str] = {}
+    for digest, other in _with_same_weights(mine, records).items():
+        if _extra(other, NAMESPACE) == _extra(mine, NAMESPACE) and len(found) < UNSHARED_MAX:
+            fields, named = _differences(mine, other, settings)
+            # The memory's layout in ``extra`` mostly follows from another difference.
+            causes = [line for line in fields if not line.startswith("extra:")] + named
+            found[digest] = shorten(printable("; ".join(causes or fields)), 256, placeholder=" ...")
+    return found
+
+
+def _differences(
+    mine: Fingerprint, other: Fingerprint, settings: Mapping[str, Mapping[str, str]]
+) -> tuple[list[str], list[str]]:
+    """Returns a line for each field that differs, and one for each setting."""
+    ours, theirs = (settings.get(_extra(each, SETTINGS)) for each in (mine, other))
+    if named := differences(ours, theirs) if ours and theirs else []:
+        mine, other = _without_settings(mine), _without_settings(other)
+    return mine.differences(other), named
 
 
 def with_other_weights(mine: Fingerprint, records: Mapping[str, Fingerprint]) -> list[str]:

@@ -65,6 +65,8 @@ class Toucher:
         self.cache_bytes = 0
         """The size of the engine's own cache, or 0 if it is not known."""
         self.store = StoreState.UNAVAILABLE
+        self.is_full = True
+        """False if the local nodes have said that they evict nothing yet."""
         # Expired touches are dropped. Sent late, a touch could mark a block as redundant (evict
         # first) after the engine has written it back.
         self._jobs = JoinedJobs(cache.offer_pool, self._send_waiting, lambda waiting, why: None)
@@ -114,7 +116,9 @@ class Toucher:
         except P2PKVError as e:  # Saves hit the same error, and log a warning.
             log.debug("blocks were not touched: %s", e)
             found, responses = [False] * sum(s.block_count for p in prompts for s in p), {}
-        self.store = _state_of([responses.get(node) for node in caches])
+        local = [responses.get(node) for node in caches]
+        self.store = _state_of(local)
+        self.is_full = not local or any(node is None or node.is_full for node in local)
         return found
 
     def _local_sizes(self) -> dict[Member, float]:

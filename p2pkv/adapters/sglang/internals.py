@@ -315,6 +315,7 @@ class SchedulerObserver(Protocol):
     def receives(self, media: NewMedia) -> None: ...
     def admits(self, request: SGLangRequest) -> None: ...
     def has_matched(self, request: SGLangRequest) -> None: ...
+    def runs(self, requests: Sequence[Any]) -> None: ...
 
 
 class Scheduler:
@@ -483,6 +484,11 @@ class Scheduler:
             message, _, inputs = arguments
             observer.receives(NewMedia(message, inputs, scheduler))
 
+        @guarded
+        def run(arguments: Sequence[Any]) -> None:
+            if (batch := arguments[0]).forward_mode.is_extend():
+                observer.runs(batch.reqs)
+
         scheduler._request_dispatcher = dispatch_and_notify
         precede(scheduler.weight_updater, "flush_cache", ask_for_flush)
         follow(scheduler.tree_cache, "reset", flushed)
@@ -491,6 +497,8 @@ class Scheduler:
         precede(scheduler, "_try_apply_padded_mm_input_ids", receive)
         precede(scheduler, "_add_request_to_queue", lambda arguments: join(arguments[0]))
         scheduler._prefetch_kvcache = prefetch_and_notify
+        if hasattr(scheduler, "run_batch"):
+            precede(scheduler, "run_batch", run)
         queue.install()
         self.launches.install()
         positions.correct_save_prefixes(scheduler.tree_cache)

@@ -52,8 +52,8 @@ def check_cacheable(caches: Any, engine: Any) -> None:
     ``caches``: the KVCacheConfig. ``engine``: the VllmConfig.
     """
     groups = caches.kv_cache_groups
-    if not groups:
-        raise ConfigError("the model has no KV cache: start vLLM without the connector")
+    if not groups:  # The connector then stays idle, so that one pod template fits all models.
+        return
     names = {
         number: internals.kind_names(group)
         for number, group in enumerate(groups)

@@ -17,8 +17,7 @@ from __future__ import annotations
 
 import sys
 import threading
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from itertools import takewhile
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from types import FrameType
 from typing import Any, Self, TypeVar
 
@@ -258,12 +257,6 @@ def output_states(manager: Any, request: Any) -> list[tuple[int, int, int]]:
                 return []
             states.append((number, table[at].block_id, (at + 1) * group.block_size))
     return states
-
-
-def cached_prefix(pool: Any, hashes: Iterable[bytes], group: int) -> list[int]:
-    """Returns a group's blocks for the leading ``hashes`` that vLLM's prefix cache has."""
-    cached = (pool.get_cached_block(name, [group]) for name in hashes)
-    return [blocks[0].block_id for blocks in takewhile(bool, cached)]
 
 
 def is_running(request: Any) -> bool:

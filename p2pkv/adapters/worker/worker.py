@@ -19,9 +19,10 @@ from collections.abc import Sequence
 from typing import Any
 
 from p2pkv.adapters import logs
-from p2pkv.adapters.blocks.plans import LOG, SavesDone, StepPlan
+from p2pkv.adapters.blocks.plans import LOG, CopyPath, Run, SavesDone, StepPlan
 from p2pkv.adapters.blocks.tally import Tally
 from p2pkv.adapters.cache import Cache
+from p2pkv.adapters.cache.usage import EVERY_S
 from p2pkv.adapters.worker.batches import (
     Batcher,
     Buffers,
@@ -37,6 +38,7 @@ from p2pkv.adapters.worker.pages import Pages
 from p2pkv.adapters.worker.registered_pages import RegisteredPages
 from p2pkv.adapters.worker.saves import Saver
 from p2pkv.adapters.worker.warm_up import warm_up
+from p2pkv.client_access import ClientAccess
 
 log = logs.logger(LOG)
 
@@ -94,7 +96,7 @@ class ConnectorWorker:
         self._registered = RegisteredPages(
             cache, [group.pages for group in self._groups], buffers, options, awaits_use=awaits_use
         )
-        batcher = Batcher(self._groups, self._registered, rows, tally)
+        batcher = self._batcher = Batcher(self._groups, self._registered, rows, tally)
         if buffers and buffers[0].stream is not None:
             try:
                 with batcher.beside_engine():
@@ -105,6 +107,9 @@ class ConnectorWorker:
         of_saves = self._save_buffers if for_saves else self._load_buffers
         self._saver = Saver(cache, batcher, of_saves, options, tally)
         self._registers = registers
+        self._recent: tuple[WorkerKeys, Run] | None = None
+        """The last run of the latest transfer."""
+        self._path_due = 0.0
         self._before_loads: Any = None
         """The CUDA event that loads wait for before they write to the KV cache."""
         self.register_memory()
@@ -146,6 +151,8 @@ class ConnectorWorker:
             self._keys = WorkerKeys(plan.fingerprint, self._options.blocks_per_group)
             first = next((group for group in self._groups if group.pages.shards), self._groups[0])
             self._cache.usage.count_as(plan.fingerprint, tokens=first.writer)
+        if runs := (plan.saves or plan.loads)[-1].runs:
+            self._recent = self._keys, runs[-1]
         return self._keys
 
     # -- transfer results
@@ -165,7 +172,22 @@ class ConnectorWorker:
         if timings := self._loader.take_timings():
             saved = saved or SavesDone({})
             saved.loads += timings
+        if saved and (now := time.monotonic()) >= self._path_due:
+            saved.path, self._path_due = self._path(), now + EVERY_S
         return saved
+
+    def _path(self) -> CopyPath | None:
+        """Returns how the latest transfer's last block has moved, if that is known."""
+        if self._recent is None:
+            return None
+        keys, run = self._recent
+        for at in self._batcher.parts[run.group][:1]:
+            memory, registered = self._groups[at], self._registered
+            names = keys.of(run._replace(hashes=run.hashes[-1:]), memory)
+            if names and (transport := ClientAccess(self._cache.client).transport_of(names[0])):
+                is_mirrored = all(registered.are_mirrored(memory.pages, names, loads=False))
+                return CopyPath(transport, is_mirrored or registered.is_direct(at))
+        return None
 
     def count_rdma(self) -> None:
         """Brings the tally's counts of RDMA up to date."""

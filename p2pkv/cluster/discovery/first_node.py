@@ -235,6 +235,8 @@ def whence(cluster: str, origin: str) -> str:
 
 def _others_here(cluster: str, origin: str) -> str:
     here = local_state.clusters() if origin in (RUNS_HERE, BY_DEFAULT) else []
+    if origin == BY_DEFAULT and cluster not in here and (why := local_state.failure(cluster)):
+        return f"; the cluster of `p2pkv up` has stopped, since {why}"
     if not here or cluster in here:
         return ""
     return f"; `p2pkv up` runs {_listed(here)} here, not {cluster!r}: set cluster (P2PKV_CLUSTER)"

@@ -40,6 +40,7 @@ from p2pkv.types import NodeId
 _FOR_GOOD = "cannot be changed after the cluster is created"
 _FIXED = {
     **dict.fromkeys(OF_THE_CLUSTER, f"is shared by all hosts, so edit {NODE_SETTINGS} on each"),
+    "encrypt": "is changed by `p2pkv init --encrypt` on each host",
     "cluster": _FOR_GOOD,
     "bucket_count": _FOR_GOOD,
     "replication_factor": "is changed for the whole cluster by `p2pkv replicas`",
@@ -86,7 +87,8 @@ def plan(
         given["bind"] = given.get("bind") or _choose_address(host, before)
     config = replace(before, **given)
     for field in _differences(before, config):
-        if field in _FIXED:
+        # Hosts change their encryption one at a time, but only by an explicit option.
+        if field in _FIXED and not (field == "encrypt" and field in options):
             raise Failure(f"{_why_fixed(before, field)}; nothing was changed", USAGE)
     config = replace(config, **_consequences(before, config))
     addresses.free_port(config.bind, 0, set())

@@ -26,6 +26,13 @@ Address = Annotated[
     str | None,
     typer.Option(metavar="IP", help="This host's address in the cluster. Default: detect it."),
 ]
+Encrypt = Annotated[
+    str | None,
+    typer.Option(
+        metavar="true|accept|false",
+        help="With true, this host's node requires encryption, and so do hosts that join later.",
+    ),
+]
 
 
 def init(
@@ -33,6 +40,7 @@ def init(
     memory: Memory = None,
     user: User = None,
     address: Address = None,
+    encrypt: Encrypt = None,
     cluster: LocalName = None,
     replicas: Annotated[
         str | None, typer.Option(metavar="N", help="Copies of each value. The default is 1.")
@@ -92,6 +100,7 @@ def init(
     flags = {
         "memory_limit_bytes": memory,
         "bind": address,
+        "encrypt": encrypt,
         "cluster": cluster,
         "replication_factor": replicas,
         "bucket_count": bucket_count,

@@ -5,8 +5,9 @@ from __future__ import annotations
 from typing import Annotated
 
 from msgspec import Meta as Limit
+from msgspec import field
 
-from p2pkv.protocol import vllm_usage
+from p2pkv.protocol import prompt_tokens, vllm_usage
 from p2pkv.protocol.wire.fields import Body, Bucket, Count, Key, Keys, Name, Size, Sizes
 from p2pkv.types import Member, NodeId
 
@@ -34,7 +35,7 @@ class Trace(Body, frozen=True):
 
 
 class Document(Body, frozen=True):
-    """The response to INSPECT and TRACE: one of ``monitoring.reports``, encoded as MessagePack.
+    """The response to INSPECT, TRACE and ENGINES: one of ``monitoring.reports``, as MessagePack.
 
     TERM and its response also use this body, for the signed messages of
     ``server/lifecycle/term_exchange.py``.
@@ -55,7 +56,52 @@ USAGE = (
     "local_bytes",
     "exclusive_requests",
     "inclusive_requests",
+    *prompt_tokens.BY_SOURCE.values(),
+    *prompt_tokens.BY_REASON.values(),
 )
+ENGINE_HEARTBEAT_S = 10.0
+"""An idle engine reports at this interval."""
+UNSHARED_MAX = 32
+REPORT_REQUESTS_MAX = 256
+_Tokens = Annotated[dict[Name, Size], Limit(max_length=16)]
+
+
+class EngineInfo(Body, frozen=True):
+    """Describes a running engine. What it does not know, or not yet, is empty."""
+
+    id: Name
+    host: Name
+    pid: Size
+    software: Name
+    """Its name and version, such as ``vLLM 0.36.0``."""
+    version: Name
+    """The version of its p2pkv."""
+    transport: Name = ""
+    is_direct: bool | None = None
+    """True if its blocks pass through no staging buffer in host memory."""
+    caching: Name = ""
+    """``exclusive`` or ``inclusive``."""
+    blocks_per_group: Size = 0
+    unshared: Annotated[dict[Name, Name], Limit(max_length=UNSHARED_MAX)] = field(
+        default_factory=dict
+    )
+    """How it differs from other fingerprints with its weights, by their digests."""
+    is_stopping: bool = False
+
+
+class RequestUsage(Body, frozen=True):
+    """Describes the prompt of a request that has begun to run. ``prompt_tokens`` has the names."""
+
+    id: Name
+    time: float
+    """The Unix time at which it began to run."""
+    tokens: _Tokens
+    """Its tokens by source."""
+    computed: _Tokens
+    """Its computed tokens by reason, in their order. The first says why its hit ended."""
+    lookup_s: float = 0.0
+    recall_s: float = 0.0
+    load_s: float = 0.0
 
 
 class Usage(Body, frozen=True):
@@ -65,6 +111,19 @@ class Usage(Body, frozen=True):
     model: Name
     counts: Annotated[dict[Name, Size], Limit(max_length=vllm_usage.REPORT_NAMES_MAX)]
     """Holds the counters that USAGE and ``vllm_usage`` name. The node ignores other names."""
+    engine: EngineInfo | None = None
+    """One process of each engine sends this."""
+    requests: Annotated[list[RequestUsage], Limit(max_length=REPORT_REQUESTS_MAX)] = field(
+        default_factory=list
+    )
+
+
+class EngineQuery(Body, frozen=True):
+    """Lists the engines that report to a node, or some of their requests. The response is
+    DOCUMENT."""
+
+    request: Name | None = None
+    """Asks for the requests whose ids contain this, instead of the engines."""
 
 
 class UsageReport(Body, frozen=True):

@@ -64,7 +64,7 @@ TOPICS: dict[str, list[MetricDescription]] = {
            labels=("operation", "transport"), histogram=True),
         _M("hits_total",
            "Keys that were found by gets. This is not the engines' hit rate, because an engine "
-           "gets only what its lookup has found. Use `engine_tokens_total` for that."),
+           "gets only what its lookup has found. Use `engine_prompt_tokens_total` for that."),
         _M("misses_total", "Keys that were not found by gets."),
         _M("puts_total",
            "Values that this node stored, including those that it stored as a backup."),
@@ -87,6 +87,16 @@ TOPICS: dict[str, list[MetricDescription]] = {
            "full."),
     ],
     "What engines report to a node": [
+        _M("engines", "Running engines that report to this node."),
+        _M("engine_prompt_tokens_total",
+           "Prompt tokens that came from the engine's `own` cache, were loaded from `local` "
+           "memory, a `remote` host, a `disk`, by a `recall` or in some `other` way, or were "
+           "`computed`. Each request counts once, when it begins to run. The hit rate is 1 minus "
+           "the share of `computed`.",
+           labels=("fingerprint", "model", "source")),
+        _M("engine_computed_tokens_total",
+           "The computed prompt tokens, by the reason for the miss.",
+           labels=("fingerprint", "model", "reason")),
         _M("engine_keys_total",
            "Keys that engines have `found` or `missed` in lookups, `loaded`, `saved`, or "
            "`dropped` instead of saving. Each engine reports to one node, so sum over the nodes. "
@@ -94,8 +104,8 @@ TOPICS: dict[str, list[MetricDescription]] = {
            labels=("fingerprint", "model", "outcome")),
         _M("engine_tokens_total",
            "Tokens that engines have `found` or `missed` in lookups, `loaded`, `saved`, or "
-           "`dropped` instead of saving. The hit rate is found / (found + missed), summed over "
-           "the nodes. The LMCache and Mooncake adapters report no tokens.",
+           "`dropped` instead of saving. `found` includes the engine's own hits. The LMCache and "
+           "Mooncake adapters report no tokens.",
            labels=("fingerprint", "model", "outcome")),
         _M("engine_requests_total",
            "Requests that vLLM and SGLang have started with `exclusive` or `inclusive` caching.",
@@ -111,8 +121,8 @@ TOPICS: dict[str, list[MetricDescription]] = {
            "they estimate it.",
            labels=("fingerprint", "model")),
         _M("engine_overhead_seconds_total",
-           "The total duration of the engines' lookups and loads. These overlap with each other "
-           "and with the engines' steps, so this is not time that an engine has lost.",
+           "The total duration of the engines' lookups, recalls and loads. These overlap with each "
+           "other and with the engines' steps, so this is not time that an engine has lost.",
            labels=("fingerprint", "model")),
         _M("vllm_nonfinite_age_seconds",
            "Time since a vLLM process last reported NaNs or infinities in what it was to save. "

@@ -10,6 +10,7 @@ import re
 from collections import defaultdict
 from collections.abc import Iterator
 from errno import errorcode
+from itertools import islice
 from statistics import median
 
 import msgspec
@@ -32,7 +33,7 @@ from p2pkv.server.monitoring.formatting import (
     size,
 )
 from p2pkv.server.monitoring.observation import Observation, node_of
-from p2pkv.server.monitoring.reports import NodeResponse
+from p2pkv.server.monitoring.reports import EngineReport, EngineStatus, NodeResponse
 from p2pkv.types import NodeId
 
 LEVELS = ERROR, WARNING, NOTE = "error", "warning", "note"
@@ -803,6 +804,46 @@ def _disk(seen: Observation) -> Findings:
             yield Finding(WARNING, "disk", message, "stop it and run `p2pkv disk check`")
 
 
+def _drained(seen: Observation) -> Findings:
+    for node, record in sorted((seen.view or View()).nodes.items()):
+        if record.draining:
+            remedy = f"to use it again, run `p2pkv drain {node} --undo`"
+            yield Finding(NOTE, "nodes", f"{node} is drained or draining", remedy)
+
+
+# -- engines
+
+
+def _unshared(seen: Observation) -> Findings:
+    """Reports the running engines that have equal weights, but cannot use each other's blocks."""
+    running = [engine for engine in seen.listed_engines if engine.state is EngineStatus.RUNNING]
+    firsts: dict[tuple[str, str], EngineReport] = {}
+    for engine in running:
+        firsts.setdefault((engine.tenant, engine.fingerprint), engine)
+    pairs: dict[frozenset[object], tuple[EngineReport, EngineReport, str]] = {}
+    for one in running:
+        others = [(firsts.get((one.tenant, name)), how) for name, how in one.unshared.items()]
+        first = firsts[one.tenant, one.fingerprint]
+        if 0 != one.blocks_per_group != first.blocks_per_group != 0:
+            how = f"blocks_per_group: {one.blocks_per_group}, not {first.blocks_per_group}"
+            others.append((first, how))
+        for other, how in others:
+            # vLLM and SGLang never share blocks.
+            if other and other.software.split()[:1] == one.software.split()[:1]:
+                keys = ((e.tenant, e.fingerprint, e.blocks_per_group) for e in (one, other))
+                pairs.setdefault(frozenset(keys), (one, other, how))
+    for one, other, how in islice(pairs.values(), LISTED_MAX):
+        message = (
+            f"{one.title} and {other.title} have equal weights, but share no blocks, since they "
+            f"differ in {how}"
+        )
+        remedy = (
+            "make that equal, list it in `harmless_settings` if it does not affect the KV cache, "
+            "or set a `namespace` if they are meant to share nothing"
+        )
+        yield Finding(WARNING, "engines", message, remedy)
+
+
 _NEED_ETCD = (_dead, _restarting, _shut_out, _fenced, _unserved, _provisional, _copies, _load)
 """These rules' remedies are omitted while etcd is unavailable, because etcd must be fixed first."""
 _RULES = (
@@ -832,4 +873,6 @@ _RULES = (
     _versions,
     _keys,
     _encryption,
+    _drained,
+    _unshared,
 )

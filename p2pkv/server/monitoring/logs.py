@@ -15,7 +15,7 @@ from p2pkv.server.monitoring.reports import Event
 
 log = logging.getLogger("p2pkv.events")
 
-FIELDS = ("event", "node", "bucket", "epoch")
+FIELDS = ("event", "node", "bucket", "epoch", "engine")
 
 
 def write(event: Event) -> None:

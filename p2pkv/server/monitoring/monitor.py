@@ -35,7 +35,8 @@ from p2pkv.server.monitoring.metrics import Metrics
 from p2pkv.server.monitoring.observation import Observation, control_endpoints, moving
 from p2pkv.server.monitoring.polling import Poller
 from p2pkv.server.monitoring.prometheus import Scrape
-from p2pkv.server.monitoring.reports import HOT_COPY, KeyTrace, NodeReport
+from p2pkv.server.monitoring.reports import HOT_COPY, EngineList, KeyTrace, NodeReport
+from p2pkv.server.monitoring.running_engines import RunningEngines
 from p2pkv.server.monitoring.transports import BYTES_BY
 from p2pkv.server.monitoring.vllm_counters import VllmCounters
 from p2pkv.server.requests.responses import Frames, Handler
@@ -54,6 +55,8 @@ ROUND_TRIPS_MAX = 16
 """A node reports its round-trip times to at most this many members: those that follow it in name
 order, wrapping around. Every member therefore appears in the same number of reports."""
 FALLBACKS_MAX = 16
+ENGINES_MAX = 32
+"""A report, for which the status page polls, has this many engines. ENGINES returns all."""
 LINES_PER_CHUNK = 16
 _OPTIONS = {"write_once": WRITE_ONCE, "soft_pin": SOFT_PIN, "hard_pin": HARD_PIN}
 
@@ -68,6 +71,7 @@ class Monitor:
         self._event_log = EventLog(self._me, self._view, parts.listeners.gossip.is_refused_by)
         self._event_log.note_start(resources.buckets_at_start)
         self._engines = Engines()
+        self._running = RunningEngines(self._me)
         self._vllm = VllmCounters()
         self.etcd_alarms = EtcdAlarms(resources.authority)
         self._etcd_switchover = resources.following
@@ -104,6 +108,7 @@ class Monitor:
             draining=self._is_draining(),
             key_refused=self._is_shut_out(),
         )
+        events += self._running.tick(now, time.time())
         if any(event.bucket is None for event in events):
             # Invalidate cached poll results one tick from now, when the other nodes have also
             # recorded the event.
@@ -218,6 +223,7 @@ class Monitor:
         stats.labels["http"] = self._url
         stats.figures.update(
             start_time_s=self._start_time,
+            engines=self._running.count,
             buckets_reset_total=counts["bucket_reset"],
             buckets_moved_total=counts["bucket_moved"],
             fences_total=counts["fenced"],
@@ -259,6 +265,7 @@ class Monitor:
             Kind.INSPECT: self._on_inspect,
             Kind.TRACE: self._on_trace,
             Kind.USAGE: self._on_usage,
+            Kind.ENGINES: self._on_engines,
         }
 
     def _on_inspect(
@@ -286,6 +293,8 @@ class Monitor:
             shm_free_bytes=shm.f_bavail * shm.f_frsize if shm.f_blocks else None,
             shm_device=os.fstat(arena.fd).st_dev,
             engines=self._engines.busiest(now),
+            listed_engines=self._running.sample(now, ENGINES_MAX),
+            engine_events=list(self._running.events),
             recalls=self._vllm.total("recalls"),
             recall_s=self._vllm.total("recall_seconds") / 1e6,
             curve=self._parts.store.curve(now),
@@ -322,8 +331,17 @@ class Monitor:
     def _on_usage(self, session: Session, body: wire.Usage, frames: Frames, now: int) -> Response:
         tenant = session.tenant.name if session.tenant else ""
         self._engines.take(body, now, tenant)
+        self._running.take(body, tenant, now, time.time())
         self._vllm.take(body, now, tenant)
         return Kind.PONG, wire.Empty(), ()
+
+    def _on_engines(
+        self, session: Session, body: wire.EngineQuery, frames: Frames, now: int
+    ) -> Response:
+        tenant = session.tenant.name if session.tenant else None
+        if body.request is None:
+            return _document(EngineList(list(self._running.reports(now, tenant))))
+        return _document(EngineList(requests=self._running.requests(body.request, tenant)))
 
 
 def _bytes_by_transport(flows: Flows) -> dict[str, int]:
@@ -345,5 +363,5 @@ def _large_tcp_bytes(flows: Flows) -> int:
     return gets.bytes - gets.keys * LOCATE_MIN + puts.bytes - small_puts
 
 
-def _document(content: NodeReport | KeyTrace) -> Response:
+def _document(content: NodeReport | KeyTrace | EngineList) -> Response:
     return Kind.DOCUMENT, wire.Document(msgspec.msgpack.encode(content)), ()

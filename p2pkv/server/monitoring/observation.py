@@ -15,8 +15,10 @@ from urllib.parse import urlsplit
 import msgspec
 
 from p2pkv.cluster.metadata.records import BucketRecord, View, copies, registered
+from p2pkv.server.monitoring import running_engines
 from p2pkv.server.monitoring.engines import merged
-from p2pkv.server.monitoring.reports import EngineUsage, NodeReport, NodeResponse
+from p2pkv.server.monitoring.reports import EngineReport, EngineUsage, NodeReport, NodeResponse
+from p2pkv.server.monitoring.shares import PromptTokens
 from p2pkv.types import Member, NodeId
 
 STARTING_S = 30
@@ -146,6 +148,15 @@ class Observation:
     def engines(self) -> list[EngineUsage]:
         now = {who: e for who, response in self.answering.items() if (e := response.report.engines)}
         return merged(e for engines in {**self.earlier_engines, **now}.values() for e in engines)
+
+    @cached_property
+    def prompt_tokens(self) -> PromptTokens:
+        return PromptTokens.of(engine.counts for engine in self.engines)
+
+    @cached_property
+    def listed_engines(self) -> list[EngineReport]:
+        reports = (response.report for response in self.answering.values())
+        return running_engines.merged(e for report in reports for e in report.listed_engines)
 
     @cached_property
     def witness(self) -> NodeReport:

@@ -8,6 +8,8 @@ from __future__ import annotations
 from collections import Counter
 from typing import Any
 
+from msgspec.structs import asdict
+
 from p2pkv.protocol import tenant_metrics
 from p2pkv.server.monitoring import transports
 from p2pkv.server.monitoring.engines import local_fraction, savings
@@ -15,11 +17,15 @@ from p2pkv.server.monitoring.findings import NOTE, findings
 from p2pkv.server.monitoring.formatting import counted, duration, size
 from p2pkv.server.monitoring.grouping import grouped
 from p2pkv.server.monitoring.observation import Observation, node_of, unsettled
-from p2pkv.server.monitoring.reports import Event, NodeResponse
+from p2pkv.server.monitoring.reports import EngineReport, EngineStatus, Event, NodeResponse
+from p2pkv.server.monitoring.shares import PromptTokens
 from p2pkv.server.monitoring.sizing import sizing
 from p2pkv.types import NodeId
 
 EVENTS_MAX = 30
+ENGINE_EVENTS_MAX = 10
+"""A rollout of many engines must not push the nodes' events out."""
+ENGINES_MAX = 256
 _DISK = ("disk_blocks", "disk_value_bytes", "disk_limit_bytes", "disk_loaded_total")
 _PINS = ("hard_pinned_bytes", "hard_pin_quota_bytes")
 _LOAD = ("hot_keys", "hot_copies", "hot_copies_bytes", "buckets_balanced_total")
@@ -87,6 +93,9 @@ def overview(seen: Observation) -> Overview:
         },
         "transports": transports.summary(responses),
         "engines": seen.engines,
+        "engines_running": int(sum(response.metric("engines") for response in responses)),
+        "engine_list": list(map(engine_row, seen.listed_engines[:ENGINES_MAX])),
+        "prompt_tokens": seen.prompt_tokens,
         "savings": savings(seen.engines),
         "local_share": local_fraction(seen.engines),
         "sizing": sizing(seen),
@@ -101,6 +110,13 @@ def notable_first(nodes: list[dict[str, Any]]) -> list[dict[str, Any]]:
     """Sorts nodes for a truncated table: states other than "serving" first, then by highest
     load."""
     return sorted(nodes, key=lambda node: (node["state"] == "serving", -(node["load_ratio"] or 0)))
+
+
+def engine_row(engine: EngineReport) -> dict[str, Any]:
+    """Returns an engine as ``status --json`` and ``engines --json`` show it."""
+    row = asdict(engine) | {"prompt_tokens": PromptTokens.of([engine.counts])}
+    del row["counts"]
+    return row
 
 
 def disk_in_words(totals: dict[str, int]) -> str:
@@ -195,4 +211,17 @@ def _moves(seen: Observation) -> dict[str, Any]:
 
 def _events(seen: Observation) -> list[Event]:
     own = [event for response in seen.answering.values() for event in response.report.own_events]
-    return sorted([*own, *seen.witness.events], key=lambda event: event.time)[::-1][:EVENTS_MAX]
+    # An engine that has turned to another node is silent only at the first one.
+    heard = {engine.id for engine in seen.listed_engines if engine.state is not EngineStatus.SILENT}
+    of_engines = [
+        event
+        for response in seen.answering.values()
+        for event in response.report.engine_events
+        if not (event.event == "engine_silent" and event.engine in heard)
+    ]
+    events = [*own, *seen.witness.events, *_newest(of_engines, ENGINE_EVENTS_MAX)]
+    return _newest(events, EVENTS_MAX)
+
+
+def _newest(events: list[Event], count: int) -> list[Event]:
+    return sorted(events, key=lambda event: event.time)[::-1][:count]

@@ -169,7 +169,11 @@ def _engines(out: _Families, scrape: Scrape) -> None:
         labels = {"fingerprint": engine.fingerprint, "model": engine.model}
         for name, count in engine.counts.items():
             outcome, _, unit = name.partition("_")
-            if unit == "microseconds":
+            if ":" in name:
+                kind, _, value = name.partition(":")
+                label = {"source" if kind == "prompt" else "reason": value}
+                out.add(f"engine_{kind}_tokens_total", count, **label, **labels)
+            elif unit == "microseconds":
                 out.add(f"engine_{outcome}_seconds_total", count / 1e6, **labels)
             elif unit == "bytes":
                 out.add(f"engine_{name}_total", count, **labels)

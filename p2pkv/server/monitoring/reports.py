@@ -6,6 +6,8 @@ defaults.
 
 from __future__ import annotations
 
+import enum
+
 import msgspec
 
 from p2pkv.cluster.metadata.records import View
@@ -27,6 +29,8 @@ class Event(msgspec.Struct, frozen=True):
     node: str
     bucket: int | None = None
     epoch: int | None = None
+    engine: str | None = None
+    """The id of the engine that it is about."""
 
 
 class EngineUsage(msgspec.Struct, frozen=True):
@@ -35,6 +39,59 @@ class EngineUsage(msgspec.Struct, frozen=True):
     fingerprint: str
     model: str
     counts: dict[str, int]
+
+
+class EngineStatus(enum.StrEnum):
+    RUNNING = enum.auto()
+    STOPPED = enum.auto()
+    SILENT = enum.auto()
+    """It has stopped reporting without notice."""
+
+
+class EngineReport(msgspec.Struct, frozen=True, kw_only=True):
+    """One engine. ``wire.EngineInfo`` describes the first fields."""
+
+    id: str
+    host: str
+    pid: int
+    software: str
+    version: str
+    transport: str
+    is_direct: bool | None
+    caching: str
+    blocks_per_group: int
+    unshared: dict[str, str]
+    model: str
+    fingerprint: str
+    tenant: str
+    state: EngineStatus
+    last_report_s: float
+    counts: dict[str, int]
+    """Its prompt tokens, under the names of ``prompt_tokens``."""
+
+    @property
+    def title(self) -> str:
+        return f"{self.software} with {self.model} on {self.host} (pid {self.pid})"
+
+
+class RequestReport(msgspec.Struct, frozen=True, kw_only=True):
+    """A ``wire.RequestUsage``, with the title of its engine."""
+
+    id: str
+    time: float
+    tokens: dict[str, int]
+    computed: dict[str, int]
+    lookup_s: float
+    recall_s: float
+    load_s: float
+    engine: str
+
+
+class EngineList(msgspec.Struct, frozen=True):
+    """The response to ENGINES."""
+
+    engines: list[EngineReport] = []
+    requests: list[RequestReport] = []
 
 
 class NodeReport(msgspec.Struct, frozen=True, kw_only=True):
@@ -62,6 +119,9 @@ class NodeReport(msgspec.Struct, frozen=True, kw_only=True):
     """The device number of /dev/shm. It shows whether containers on one host share their
     /dev/shm."""
     engines: list[EngineUsage] = []
+    listed_engines: list[EngineReport] = []
+    """Some of the engines that report to this node; see ``monitor.ENGINES_MAX``."""
+    engine_events: list[Event] = []
     recalls: int = 0
     """The recalls that engines have reported to this node."""
     recall_s: float = 0

@@ -43,8 +43,9 @@ _NO_TOKEN = HttpResponse(
 )
 _OTHER_USER = HttpResponse(
     403,
-    b"the node runs as another user, and without a key it accepts only that user and root: give "
-    b"it a key_file (see `p2pkv keys`), or set insecure (P2PKV_INSECURE)\n",
+    b"the node runs as another user, and without a key it accepts only that user and root: start "
+    b"a trial with `p2pkv up --share`, give the node a key_file (see `p2pkv keys`), or set "
+    b"insecure (P2PKV_INSECURE)\n",
 )
 
 

@@ -54,6 +54,8 @@ class Sizing(msgspec.Struct, frozen=True):
     little."""
     engine_cache_bytes: int = 0
     """The total size of the local engines' own KV caches. The hit rates exclude hits in them."""
+    misses: str = ""
+    """The cure for the largest avoidable reason for which the engines have computed tokens."""
 
 
 def sizing(seen: Observation) -> Sizing:
@@ -64,9 +66,10 @@ def sizing(seen: Observation) -> Sizing:
     memory = sum(n.metric("memory_limit_bytes") - n.metric("memory_missing_bytes") for n in nodes)
     caches = int(sum(node.metric("engine_cache_bytes") for node in nodes))
     beside_engines = [*_beside_engines(seen.engines, memory, caches), *_recalls(seen)]
+    misses = seen.prompt_tokens.advice()
     if reason := _why_no_estimate(nodes, curve):
         message = " ".join([reason, *beside_engines])
-        return Sizing(message, copies=_copies(seen, []), engine_cache_bytes=caches)
+        return Sizing(message, copies=_copies(seen, []), engine_cache_bytes=caches, misses=misses)
     points = [
         Point(step / PRESENT, int(memory * step / PRESENT), found / curve.asked)
         for step, found in enumerate(curve.found)
@@ -84,7 +87,7 @@ def sizing(seen: Observation) -> Sizing:
     shown = [point for point in points if point.factor in SHOWN]
     enough = _least_like(points, STEPS).memory_bytes
     drives = _drives(nodes, points, in_all)
-    return Sizing(" ".join(sentences), shown, enough, _copies(seen, points), drives, caches)
+    return Sizing(" ".join(sentences), shown, enough, _copies(seen, points), drives, caches, misses)
 
 
 def _beside_engines(engines: Collection[EngineUsage], memory: float, caches: int) -> Iterator[str]:

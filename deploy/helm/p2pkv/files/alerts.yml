@@ -254,6 +254,36 @@ groups:
             pod, and the process id in its log. Check that process's GPU, and whether the model
             overflows in its dtype.
 
+      - alert: P2pkvEngineWithoutCluster
+        # No node hears of such an engine, so Prometheus must scrape the engines too.
+        expr: >-
+          sum by (job, instance) (rate(vllm:p2pkv_lookups_unavailable_total[5m]))
+          > 0.9 * sum by (job, instance) (rate(vllm:p2pkv_lookups_total[5m]))
+          or sum by (job, instance) (rate(sglang:p2pkv_lookups_unavailable_total[5m]))
+          > 0.9 * sum by (job, instance) (rate(sglang:p2pkv_lookups_total[5m]))
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "The engine {{ $labels.instance }} cannot reach its p2pkv cluster"
+          description: >-
+            It serves without the store. Read its log, and run `p2pkv doctor` as its user, on its
+            host or in its container.
+
+      - alert: P2pkvSavesWithoutLoads
+        # A hundred thousand tokens are a few dozen prompts, so a quiet model raises no alert.
+        expr: >-
+          sum by (job, model, fingerprint) (increase(p2pkv_engine_tokens_total{outcome="saved"}[1h]))
+          > 1e5 unless
+          sum by (job, model, fingerprint) (increase(p2pkv_engine_tokens_total{outcome="loaded"}[1h]))
+          > 0
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          summary: "The engines of {{ $labels.model }} save blocks, and load none"
+          description: >-
+            `p2pkv status` says if they differ from other engines in a setting, and `p2pkv advise`
+            why they miss. If their own caches suffice, they gain nothing from p2pkv.
+
       - alert: P2pkvDiskOff
         expr: p2pkv_disk_errno > 0
         labels: {severity: warning}

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from p2pkv import clock
+from p2pkv.adapters.blocks.recalling import recall_counter
 from p2pkv.adapters.blocks.tally import Tally
 from p2pkv.adapters.cache import Cache
 from p2pkv.adapters.exclusive.mailbox import Mailbox
@@ -26,7 +27,7 @@ class RecallServer:
         wake: Callable[[], None],
     ) -> None:
         self._is_paused, self._wake = is_paused, wake
-        self.recalls = Recalls(engine, self._post, tally.count_recall)
+        self.recalls = Recalls(engine, self._post, recall_counter(cache, tally))
         self.mailbox = Mailbox(cache, engine, self._received, self.recalls.undelivered)
         self._begun: dict[int, AcceptedRecall] = {}
         self._count = 0

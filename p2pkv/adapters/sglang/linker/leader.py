@@ -17,6 +17,7 @@ from p2pkv.adapters.blocks.hits import Found, LookupQuery
 from p2pkv.adapters.blocks.layer_groups import LayerGroup, LayerGroups
 from p2pkv.adapters.blocks.lookups import Lookups
 from p2pkv.adapters.blocks.plans import LOG, RecencyUpdate, Run, Transfer
+from p2pkv.adapters.blocks.prompt_accounts import HitAttempt
 from p2pkv.adapters.blocks.recalling import RecallRequester
 from p2pkv.adapters.blocks.request_blocks import RequestBlocks
 from p2pkv.adapters.blocks.sequence_keys import SequenceKeys
@@ -33,7 +34,7 @@ from p2pkv.adapters.reasons import NotLoaded, NotSaved
 from p2pkv.adapters.sglang.linker.conversations import Conversation
 from p2pkv.adapters.sglang.linker.holding import RecallServer
 from p2pkv.adapters.sglang.linker.options import LinkerOptions
-from p2pkv.adapters.sglang.linker.records import LoadVerdict, Save, Tracked
+from p2pkv.adapters.sglang.linker.records import LeaderRecord, LoadVerdict, Save, Tracked
 from p2pkv.protocol.wire import Touching, TouchSpan
 
 log = logs.logger(LOG)
@@ -72,6 +73,7 @@ class Leader:
         self._cache, self._placer, self._tally, self._layers = cache, placer, tally, layers
         self.holder, self.toucher, self._page = holder, placer.toucher, layers.block_tokens
         self._lookups = Lookups(cache, LOOKUP_WAIT_S, tally, placer)
+        self._accounts = self._lookups.accounts(layers)
         self._requester = RecallRequester(holder.recalls, layers, cache.pace)
         why = TURNED_OFF if not options.late_saves else "" if placer.by_host else NOT_BY_HOST
         self.policy = Policy(pool_tokens, self._page, why)
@@ -82,6 +84,7 @@ class Leader:
 
     def rename(self, keys: SequenceKeys) -> None:
         self.keys = keys
+        self._accounts.history.forget()
         self.forget()
 
     def forget(self) -> None:
@@ -157,8 +160,20 @@ class Leader:
         job, within_s = next(self._jobs), self._cache.pace.budget_s(len(pages))
         return Transfer(job, f"{self.toucher.engine}/{job}", runs, within_s, length=len(pages))
 
+    def load_began(self, tracked: Tracked) -> None:
+        lead, pages = tracked.lead, tracked.loading
+        tokens = range(pages.start * self._page, pages.stop * self._page)
+        lead.attempt = lead.attempt or HitAttempt(lead.found, lead.recalls, tokens)
+        lead.load_began = clock.monotonic()
+
+    @staticmethod
+    def _load_ended(lead: LeaderRecord) -> None:
+        if lead.attempt:
+            lead.attempt.load_ns += clock.monotonic() - lead.load_began
+
     def loaded(self, tracked: Tracked, pages: range, is_exclusive: bool) -> RequestBlocks:
         """Notes that the GPU has these pages from the store. Returns where they are stored."""
+        self._load_ended(tracked.lead)
         lead, page, hashes = tracked.lead, self._page, (tracked.hashes or [])[: pages.stop]
         blocks, own = self._blocks_of(tracked), pages.start * page
         token_s = (self._cache.pace.measured_s or 0) / page
@@ -178,6 +193,7 @@ class Leader:
         return blocks
 
     def load_failed(self, tracked: Tracked) -> None:
+        self._load_ended(tracked.lead)
         tracked.lead.lookups.forget_results()
 
     def passed_over(self, tracked: Tracked) -> None:
@@ -205,6 +221,22 @@ class Leader:
         self._reporter.count_request(self.policy)
         if self.policy.may_become_exclusive:
             lead.shared = self.policy.shared_tokens(hashes) // self._page
+
+    def count_prompt(self, tracked: Tracked) -> None:
+        """Reports where the tokens of a request that runs for the first time came from."""
+        request, lead = tracked.request, tracked.lead
+        cached, attempt = request.prefix_len, lead.attempt or HitAttempt(lead.found, lead.recalls)
+        forks = request.mamba_branching_seqlen or 0, request.swa_branching_seqlen or 0
+        self._accounts.started(
+            request.rid,
+            tracked.hashes or [],
+            attempt,
+            clock.monotonic(),
+            prompt=len(request.origin_input_ids),
+            own=min(cached, attempt.loaded.start) if tracked.loaded else cached,
+            cached=cached,
+            in_gpu=lambda start: max(start, *forks),
+        )
 
     def _hit_of(self, tracked: Tracked, found: Found, own: int) -> Hit | None:
         outcome = tracked.lead.recalls and tracked.lead.recalls.outcome
@@ -251,9 +283,12 @@ class Leader:
             self.toucher.submit(
                 partial(blocks.to_touch, hashes[:own], lead.shared, 0, 0, Touching.REDUNDANT)
             )
+        prompt = len(tracked.request.origin_input_ids) // self._page
+        self._accounts.history.add(hashes, min(max(lead.placed, own), len(hashes)), prompt)
         lead.placed = max(lead.placed, len(hashes))
         if found and found.waits_for_own_node:
             self._tally.skip(NotSaved.OWN_NODE_AWAY, len(new))
+            self._accounts.history.unsaved.add(hashes[at] for at in new)
             return []
         # Each part gets an entry, so that one stands where this prompt leaves a shared prefix.
         for _, part in itertools.groupby(new, own.__le__):
@@ -314,6 +349,8 @@ class Leader:
         self.holder.answer(save.recall, Outcome.REFUSED if has_failed else Outcome.WRITTEN)
         if has_failed and save.is_write_back:
             self.policy.write_back_failed()
+        unsaved = self._accounts.history.unsaved
+        (unsaved.add if has_failed else unsaved.remove)(hashes[save.pages.start :])
         if blocks is None or has_failed:
             return
         tokens = len(hashes) * self._page

@@ -77,6 +77,7 @@ class P2PKVLinker(UnifiedCacheLinker):  # type: ignore[misc]
         self.layer_done_counter = LayerWiseLoadCounter(0)
         self._tally, self._cache = Tally(), options.open(log)
         self._cache.savings.listener = self._tally.add
+        self._cache.usage.model = options.model or engine.served_name
         self._counters = SGLangCounters(ranks.own, 0, params.enable_metrics)
         self._fingerprint: Fingerprint | None = None
         self._leader: Leader | None = None
@@ -116,6 +117,7 @@ class P2PKVLinker(UnifiedCacheLinker):  # type: ignore[misc]
 
     def _new_leader(self, pool_tokens: int, page_bytes: int) -> Leader:
         cache, options, tally, scheduler = self._cache, self._options, self._tally, self._scheduler
+        cache.usage.list_engine(engine_versions.described("sglang"), options.host)
         placer = placer_of(cache, options, tally)
         placer.toucher.cache_bytes = pool_tokens // self._page * page_bytes
         holder = RecallServer(

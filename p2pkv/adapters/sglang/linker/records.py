@@ -7,6 +7,7 @@ from typing import Any, NamedTuple
 
 from p2pkv.adapters.blocks.hits import Found, RequestLookups
 from p2pkv.adapters.blocks.plans import SavesDone, Transfer
+from p2pkv.adapters.blocks.prompt_accounts import HitAttempt
 from p2pkv.adapters.blocks.request_blocks import RequestBlocks
 from p2pkv.adapters.exclusive.recalls import RecallWait
 from p2pkv.adapters.sglang.engine import EngineState
@@ -28,6 +29,9 @@ class LeaderRecord:
     """Other conversations probably need this many of its first pages."""
     has_returned: bool = False
     """True if most of its prompt was saved before, which a busy disk prefers."""
+    attempt: HitAttempt | None = None
+    """Its first load."""
+    load_began: int = 0
     placed: int = 0
     """This many pages have a place in the store."""
 

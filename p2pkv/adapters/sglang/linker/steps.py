@@ -118,6 +118,8 @@ class Steps:
             self.saving.recall(recalled)
         for done in (report.done for report in reports if report and report.done):
             self.saving.reported(done)
+            if done.path:
+                self._parts.cache.usage.describe(**done.path._asdict())
             for pages, size, seconds, local in done.loads if self._parts.leader else ():
                 self._parts.cache.pace.loaded(pages, size, seconds, clock.monotonic(), local)
                 self._parts.cache.savings.spent(seconds / self._ranks.count)
@@ -244,6 +246,7 @@ class Steps:
             verdict.pages,
             verdict.fork,
         )
+        self._lead(partial(Leader.load_began, tracked=tracked), None)
         return True
 
     def offered_pages(self) -> int:
@@ -282,6 +285,8 @@ class Steps:
         tracked.has_started = True
         own = tracked.loaded.start * self._tree.page if tracked.loaded else request.prefix_len
         self.admission.started(len(request.full_untruncated_fill_ids) - own)
+        if not request.retracted_stain:
+            self._lead(partial(Leader.count_prompt, tracked=tracked), None)
         if self._fingerprint and tracked.hashes:
             self._lead(partial(Leader.started, tracked=tracked, cached=request.prefix_len), None)
 

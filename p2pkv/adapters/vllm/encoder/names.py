@@ -40,7 +40,7 @@ class NamedMedium(NamedTuple):
 
 
 def model_name(config: Any, options: EncoderOptions) -> str:
-    """Returns the name under which the cluster's metrics show the engine's encoder."""
+    """Returns the name of the engine's encoder in its fingerprint."""
     return f"encoder of {fingerprints.model_name(config.model_config, options)}"[:512]
 
 

@@ -29,6 +29,15 @@ class BlockPool(Protocol):
     def touch(self, blocks: Sequence[Any]) -> None: ...
     def free_blocks(self, ordered_blocks: Any) -> None: ...
     def get_num_free_blocks(self) -> int: ...
+    def get_cached_block(self, name: bytes, groups: list[int], /) -> list[Any] | None: ...
+
+
+def cached_prefix(pool: BlockPool, hashes: Iterable[bytes], group: int) -> Iterator[int]:
+    """Yields a group's blocks for the leading ``hashes`` that vLLM's prefix cache has."""
+    for name in hashes:
+        if not (blocks := pool.get_cached_block(name, [group])):
+            return
+        yield blocks[0].block_id
 
 
 class HeldBlocks:

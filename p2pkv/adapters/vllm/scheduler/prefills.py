@@ -45,11 +45,16 @@ class PrefillTimes:
 
     def token_s(self, hit_tokens: int) -> float | None:
         """Returns the estimated prefill seconds per token for a hit of ``hit_tokens``, or None if
-        no measured prefill was long enough to be representative."""
+        the measured prefills are too few or too short to be representative."""
         cost_model, min_tokens = self._cost_model, min(LONG_TOKENS, hit_tokens / MUCH_LONGER)
-        if not cost_model.block_s or cost_model.longest_prefill * self._block < min_tokens:
+        if cost_model.longest_prefill * self._block < min_tokens:
             return None
-        return cost_model.block_s / self._block
+        return (block_s := cost_model.warm_block_s) and block_s / self._block
+
+    @property
+    def any_token_s(self) -> float:
+        """Works like ``token_s``, but accepts any prefill, and is 0 before the first."""
+        return (self._cost_model.block_s or 0) / self._block
 
     def step(
         self, scheduled: Mapping[str, int], alive: Callable[[str], VllmRequest | None], now: int

@@ -62,7 +62,7 @@ class ExclusiveCaching(InclusiveCaching):
             selector, self.policy, saves.in_flight, layers, context.pace, recency
         )
         self._candidates = Candidates(context, saves.planner, selector, toucher)
-        self._split_hits = SplitHits(layers, pool, self._checkpoints.turns, write_backs)
+        self._split_hits = SplitHits(context, self._checkpoints.turns, write_backs)
         self._holder = parts.recalls and RecallHolder(parts.recalls, layers, selector, write_backs)
         self._moving_left = 0
         """Conversations count as moving between engines for this many more requests."""
@@ -329,7 +329,7 @@ class ExclusiveCaching(InclusiveCaching):
 
     def saves_ended(self, failed: Collection[int], requests: Iterable[str]) -> None:
         super().saves_ended(failed, requests)
-        self.write_backs.failed(failed)
+        self._context.accounts.history.unsaved.add(self.write_backs.failed(failed))
         if written := self.write_backs.collect_ended():
             self._context.lookups.written.add(names_of(written))
             self._saves.disk_admission.written_back(offers_of(written))
@@ -348,4 +348,6 @@ class ExclusiveCaching(InclusiveCaching):
         return self.write_backs.flush(int(self._toucher.capacity * self._held_blocks.pool_size))
 
     def take_dropped(self) -> int:
-        return self._selector.take_dropped()
+        if dropped := self._selector.take_dropped():
+            self._context.accounts.history.unsaved.add(dropped)
+        return len(dropped)

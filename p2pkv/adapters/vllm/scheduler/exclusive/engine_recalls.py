@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from p2pkv import clock
+from p2pkv.adapters.blocks.recalling import recall_counter
 from p2pkv.adapters.blocks.tally import Tally
 from p2pkv.adapters.cache import Cache
 from p2pkv.adapters.exclusive.mailbox import Mailbox
@@ -27,7 +28,7 @@ class EngineRecalls:
     ) -> None:
         self._core, self._identity, self._policy = core, identity, policy
         self._queued_work = QueuedWork()
-        self.recalls = Recalls(engine, self._post, tally.count_recall)
+        self.recalls = Recalls(engine, self._post, recall_counter(cache, tally))
         self.mailbox = Mailbox(cache, engine, self._received, self.recalls.undelivered)
 
     def _post(self, engine: int, message: Message) -> None:

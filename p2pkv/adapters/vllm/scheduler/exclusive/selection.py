@@ -144,7 +144,7 @@ class WriteBackSelector:
         self._passed: OrderedDict[int, Any] = OrderedDict()
         """The hash objects of the blocks before the cursor, which need no write-back."""
         self._budget = STEP_BLOCKS_MAX
-        self._dropped = 0
+        self._dropped: list[bytes] = []
 
     # -- candidates
 
@@ -173,7 +173,7 @@ class WriteBackSelector:
             for block, name in zip(run.blocks[::-1], run.hashes[::-1], strict=True):
                 if (cached_as := pool[block].block_hash) is not None:
                     if (former := candidates.pop(block, None)) and former[0] is not cached_as:
-                        self._drop(block)
+                        self._drop(block, former)
                     candidates[block] = cached_as, name, place
                     if by_name is not None:
                         if former and by_name.get(key := (former[2].run.group, former[1])) == block:
@@ -204,8 +204,9 @@ class WriteBackSelector:
     def _is_dirty(self, block: int) -> bool:
         return self.states.of(block) in DIRTY and self._valid(block) is not None
 
-    def _drop(self, block: int) -> None:
-        self._dropped += self.states.of(block) in DIRTY
+    def _drop(self, block: int, candidate: Candidate | None) -> None:
+        if self.states.of(block) in DIRTY:
+            self._dropped.append(candidate[1] if candidate else b"")
         self.states.apply(BlockEvent.EVICT, [block])
 
     def safe_prefix(self, blocks: Sequence[int]) -> int:
@@ -251,11 +252,11 @@ class WriteBackSelector:
         """Drops the dirty candidates among ``blocks`` that vLLM has evicted and reallocated."""
         for block in self.states.among(blocks, DIRTY):
             if not self._valid(block):
-                self._drop(block)
+                self._drop(block, self._candidates.get(block))
 
-    def take_dropped(self) -> int:
-        """Returns how many dirty blocks vLLM has evicted since the last call."""
-        dropped, self._dropped = self._dropped, 0
+    def take_dropped(self) -> list[bytes]:
+        """Returns the names of the dirty blocks that vLLM has evicted since the last call."""
+        dropped, self._dropped = self._dropped, []
         return dropped
 
     def forget(self) -> None:

@@ -7,23 +7,19 @@ are written back, and the request's next lookup finds the whole hit in the store
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from typing import Any
-
 from p2pkv.adapters.blocks.hits import Found
-from p2pkv.adapters.blocks.layer_groups import LayerGroups
 from p2pkv.adapters.placement.remote_search import SHORT_TOKENS
-from p2pkv.adapters.vllm import internals
 from p2pkv.adapters.vllm.scheduler.exclusive.checkpoints import Checkpoints
 from p2pkv.adapters.vllm.scheduler.exclusive.record import CachingRecord
 from p2pkv.adapters.vllm.scheduler.exclusive.write_backs import WriteBacks, WriteState
+from p2pkv.adapters.vllm.scheduler.tracking import SchedulerContext
 
 
 class SplitHits:
     def __init__(
-        self, layers: LayerGroups, pool: Any, checkpoints: Checkpoints, write_backs: WriteBacks
+        self, context: SchedulerContext, checkpoints: Checkpoints, write_backs: WriteBacks
     ) -> None:
-        self._layers, self._pool = layers, pool
+        self._context, self._layers = context, context.layers
         self._checkpoints, self._write_backs = checkpoints, write_backs
 
     def must_wait(self, record: CachingRecord, found: Found, own: int) -> bool:
@@ -33,11 +29,10 @@ class SplitHits:
         start = max(own, found.full_prefix)
         if not layers.full or (layers.plain and start == own):
             return False
-        cached = self._cached(hashes, start, found.question.tokens_max)
-        end = reach = min(
-            (start // group.block_tokens + len(blocks)) * group.block_tokens
-            for group, blocks in zip(layers.full, cached, strict=True)
+        cached, reach = self._context.cached_blocks(
+            record.request, start, found.question.tokens_max
         )
+        end = reach
         if not layers.plain:
             size = layers.hash_tokens
             end = self._checkpoints.last(hashes[: reach // size], start // size) * size
@@ -51,13 +46,3 @@ class SplitHits:
             due += blocks[: max(0, end // group.block_tokens - start // group.block_tokens)]
         state = due and self._write_backs.write_now(due, record.written_back)
         return state is WriteState.WRITING
-
-    def _cached(self, hashes: Sequence[bytes], start: int, end: int) -> list[list[int]]:
-        """Returns each full-attention group's leading blocks in vLLM for tokens ``start:end``."""
-        cached = []
-        for group in self._layers.full:
-            each = group.block_tokens // self._layers.hash_tokens
-            first, stop = start // group.block_tokens + 1, end // self._layers.hash_tokens
-            names = hashes[first * each - 1 : stop : each]
-            cached.append(internals.cached_prefix(self._pool, names, group.number))
-        return cached

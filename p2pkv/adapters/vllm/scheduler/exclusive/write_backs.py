@@ -30,6 +30,7 @@ from p2pkv.adapters.vllm.scheduler.exclusive.selection import (
     WriteBack,
     WriteBackSelector,
     companions_of,
+    names_of,
     runs_of,
 )
 from p2pkv.adapters.vllm.scheduler.saves.in_flight import InFlightSaves
@@ -325,11 +326,15 @@ class WriteBacks:
             write_back.is_cancelled = True
             self._in_flight_saves.cancel(job)
 
-    def failed(self, jobs: Collection[int]) -> None:
-        """Reports failed write-backs among ``jobs`` to the policy, except cancelled ones."""
+    def failed(self, jobs: Collection[int]) -> list[bytes]:
+        """Reports failed write-backs among ``jobs`` to the policy, except cancelled ones. Returns
+        the names of their blocks."""
         own = (self._in_flight[job].write_back for job in self._in_flight.keys() & jobs)
-        if not all(write_back.is_cancelled for write_back in own):
+        if lost := [
+            name for each in own if not each.is_cancelled for name in names_of(each.selection)
+        ]:
             self._policy.write_back_failed()
+        return lost
 
     def collect_ended(self) -> Selection:
         """Forgets the write-backs that have ended, and returns their blocks."""

@@ -11,9 +11,11 @@ from collections.abc import Callable, Collection
 
 from p2pkv.adapters.blocks import hinted
 from p2pkv.adapters.blocks.plans import Run, Transfer
+from p2pkv.adapters.blocks.prompt_accounts import HitAttempt
 from p2pkv.adapters.blocks.recalling import RecallRequester
 from p2pkv.adapters.exclusive.recalls import Recalls
 from p2pkv.adapters.reasons import NotLoaded
+from p2pkv.adapters.vllm.scheduler.hits.accounting import HitAccounting
 from p2pkv.adapters.vllm.scheduler.hits.loads import InFlightLoads
 from p2pkv.adapters.vllm.scheduler.hits.matching import Matcher
 from p2pkv.adapters.vllm.scheduler.hits.record import HitRecord
@@ -53,6 +55,7 @@ class StoreHits:
         self._requester = RecallRequester(recalls, self._layers, context.pace) if recalls else None
         self._matcher = Matcher(context, self.loads, refused, is_being_saved, self._requester)
         self._waiting = WaitingRequests(context.lookups, self._matcher)
+        self.accounting = HitAccounting(context)
         self._tried: set[str] = set()
         """The unfinished requests that vLLM has tried to schedule."""
         self._unsent: list[Transfer] = []
@@ -111,6 +114,9 @@ class StoreHits:
             record.recalls.outcome if record.recalls else None,
             progress.own_tokens + tokens,
         )
+        if not progress.is_allocated:
+            attempt = HitAttempt(found, record.recalls, range(progress.own_tokens, end))
+            self.accounting.admitted(record, attempt, now)
         if self._requester:
             self._requester.end(record)
         load = self._load(record, tables, progress.own_tokens, end) if tokens else None
@@ -154,6 +160,7 @@ class StoreHits:
             self._requester.end(record)
         self._lookups.cancel_prefetches(record.lookups.disk)
         self.loads.finished(name)
+        self.accounting.finished(name)
         self._lookups.finished(name)
 
     # -- the engine

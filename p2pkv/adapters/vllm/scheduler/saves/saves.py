@@ -74,6 +74,7 @@ class BlockSaves:
         for note in gaps:
             if note.record.progress.lookups.blocks is note.blocks:
                 self.planner.save_failed(note.record)
+                self._note_unsaved(note.record, note.start, note.stop)
         for note in self.in_flight.ended(saves, is_behind=is_behind):
             self.stored.add(note)
         self.disk_admission.send_due()
@@ -100,6 +101,26 @@ class BlockSaves:
         if progress.is_allocated:
             prompt, reused = request.num_prompt_tokens // size, progress.reused_tokens // size
             self._outputs.ended(request.block_hashes, prompt, reused)
+            self._note_computed(record, prompt, reused)
+
+    def _note_computed(self, record: SaveRecord, prompt: int, reused: int) -> None:
+        """Records a finished request's blocks, by which later misses are explained."""
+        history, layers = self._context.accounts.history, self._layers
+        each = layers.block_tokens // layers.hash_tokens
+        computed = min(
+            record.progress.computed, record.request.num_computed_tokens // layers.block_tokens
+        )
+        names = self._context.names.of(record.request)[: computed * each]
+        history.add(names, min(reused, len(names)), prompt)
+        if not record.has_gap:
+            history.unsaved.remove(names[reused : record.saved * each])
+        self._note_unsaved(record, record.saved, min(computed, record.saved + 1))
+
+    def _note_unsaved(self, record: SaveRecord, start: int, stop: int) -> None:
+        each, context = self._layers.block_tokens // self._layers.hash_tokens, self._context
+        context.accounts.history.unsaved.add(
+            record.request.block_hashes[start * each : stop * each]
+        )
 
     def handed_over_blocks(self, record: SaveRecord) -> int:
         """Returns how many of a finished request's blocks a decode engine can load."""
