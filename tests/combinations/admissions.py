@@ -9,7 +9,8 @@ import math
 from collections import Counter, defaultdict
 
 from combinations import directory
-from combinations.records import Admission, Answer, Elsewhere, Entry, Save, whole_blocks
+from combinations.reasons import Reasons
+from combinations.records import Account, Admission, Answer, Elsewhere, Entry, Save, whole_blocks
 from p2pkv.adapters.keys import OVERFLOW_HOME_MIN, home_of
 from p2pkv.adapters.placement.remote_search import SHORT_TOKENS
 
@@ -27,6 +28,7 @@ class Admissions:
         self._answers = defaultdict(list)
         self._computing = defaultdict(dict)
         """By engine and request, the blocks beyond its hit, and the time of its answer."""
+        self._reasons = Reasons(self._layout, self.failures)
         self._elsewhere = {r.at: r.gpu for _, r in records if isinstance(r, Elsewhere)}
         for engine, record in sorted(records, key=lambda item: item[1].at):
             match record:
@@ -39,6 +41,9 @@ class Admissions:
                     self._answers[engine].append(record)
                     self._computing[engine][record.name][1] = record.at
                     self._check_shared(record)
+                    self._reasons.answered(engine, record)
+                case Account():
+                    self._reasons.check(engine, record)
                 case Admission():
                     new = self._layout.names(record.text, 0)[
                         record.hit // self._layout.block_tokens :
@@ -46,6 +51,7 @@ class Admissions:
                     self._computing[engine].setdefault(record.name, [set(), math.inf])[0].update(
                         new
                     )
+                    self._reasons.admitted(record)
                     self._check(engine, record)
 
     def _check_shared(self, answer):
@@ -91,6 +97,7 @@ class Admissions:
     def _note(self, cause, admission, wanted):
         if cause:
             self.causes[cause] += 1
+            self._reasons.caused(admission, cause)
             return
         text, layout, caches = admission.text, self._layout, admission.caches
         line = f"turn {admission.name} has hit {admission.hit} of {len(text)} tokens, but {wanted}"

@@ -5,7 +5,7 @@ from weakref import WeakKeyDictionary
 
 from combinations.directory import entries_of
 from combinations.fleet import PATIENCE_S
-from combinations.records import Admission, Answer, Caches, Entry, Save, StoredBlock
+from combinations.records import Account, Admission, Answer, Caches, Entry, Save, StoredBlock
 from combinations.worker import plan_of
 from p2pkv.adapters.blocks.sequence_keys import SHARDS_MAX
 from p2pkv.adapters.placement.entry_writer import EntryWriter
@@ -54,6 +54,15 @@ class Recorder:
                 self._admitted.append((request, admission))
             return blocks
 
+        def count_and_record(name, cached, computed, *arguments):
+            if self.is_on:
+                own = self._own_hits[name]
+                self._accounts.append(Account(0, name, dict(cached), dict(computed), own))
+            count(name, cached, computed, *arguments)
+
+        counter = self._ours._context.accounts._counter
+        self._accounts, self._own_hits, count = [], {}, counter.count
+        counter.count = count_and_record
         self._manager.allocate_slots = allocate_and_record
         self._ours._context.lookups.begin = begin_and_record
 
@@ -63,6 +72,8 @@ class Recorder:
         name, turn = request.request_id, request.turn
         own = request.num_computed_tokens + num_new_computed_tokens
         hit = own + num_external_computed_tokens
+        if not request.num_computed_tokens:  # vLLM also starts over after a load has failed.
+            self._own_hits[name] = own
         preemptions, expected, looked_up_at = self._loads.get(name, (-1, 0, 0))
         expected *= preemptions == request.num_preemptions
         if expected and hit >= expected:
@@ -140,6 +151,8 @@ class Recorder:
             self.records.append(self._with_nodes(admission) if admission.caches else admission)
             if not self._ours._tracked[name].saves.saves_output:
                 self._unwanted_outputs.add(name)
+        self.records += [each._replace(at=time.monotonic()) for each in self._accounts]
+        self._accounts.clear()
         for save in plan.saves:
             blocks = {(r.first_shard // SHARDS_MAX, name) for r in save.runs for name in r.hashes}
             self._saves[save.job] = Save(time.monotonic(), blocks, save.is_write_back)

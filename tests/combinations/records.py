@@ -71,6 +71,17 @@ class Admission(NamedTuple):
     recalls: str = ""
 
 
+class Account(NamedTuple):
+    """What the connector reports of a request that begins to run."""
+
+    at: float
+    name: str
+    cached: dict
+    computed: dict
+    own: int
+    """The hit that vLLM has last found in its prefix cache."""
+
+
 class Elsewhere(NamedTuple):
     """The blocks that the other engine's GPU has of the admission at this time."""
 

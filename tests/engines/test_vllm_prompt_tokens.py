@@ -134,7 +134,7 @@ def test_each_miss_has_its_reason(etcd, tmp_path):
         assert explained(first) == ({}, {"never_seen": whole + 3})
         assert explained(first, keeps_cache=True) == ({"own": whole}, {"last_block": 3})
         assert explained(first + second) == ({"local": whole}, {"never_seen": whole + 6})
-        assert explained(first, prompt_logprobs=1) == ({}, {"not_searched": whole, "never_seen": 3})
+        assert explained(first, prompt_logprobs=1) == ({}, {"not_searched": whole, "last_block": 3})
         assert_same_sums(cluster, [engine])
 
         engine.do(lose_the_rest_of_the_next_load, 5)

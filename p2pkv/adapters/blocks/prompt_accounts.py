@@ -96,9 +96,12 @@ class PromptAccounts:
             hit = max(hit, min(named, found.tokens))
             hit = min(named, hit + found.disk.declined_tokens)
             yield MissReason.SLOWER, hit
-        if hit < named:
-            for reason, end in self._beyond_hit(hashes, attempt, hit, named, in_gpu):
-                yield reason, prompt if reason is MissReason.NEVER_SEEN and named == usable else end
+        missed = self._beyond_hit(hashes, attempt, hit, named, in_gpu) if hit < named else ()
+        for reason, end in missed:
+            # What follows a new block is new too.
+            is_new = reason is MissReason.NEVER_SEEN and hit < end == usable
+            yield reason, prompt if is_new else end
+            hit = max(hit, end)
         yield MissReason.NOT_SEARCHED, usable
         yield MissReason.LAST_BLOCK, prompt
 

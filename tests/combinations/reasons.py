@@ -1,0 +1,61 @@
+"""Checks what the connector reports of each request against the records. Does no I/O."""
+
+from collections import defaultdict
+
+from p2pkv.adapters.blocks.computed_blocks import EVERY
+
+NEW = {"never_seen", "unknown"}
+GONE = {"evicted", "unknown"}
+REASONS = {
+    "evicted between lookup and load": {"load_failed"},
+    "evicted between recall and load": GONE,
+    "only the GPU has the checkpoint": {"no_checkpoint", *GONE},
+    "only the other engine has a checkpoint": {"no_checkpoint", *GONE},
+    "no checkpoint is searched for a few blocks in the GPU": {"no_checkpoint", "unknown"},
+    "a running request has blocks that vLLM cannot use": {"no_checkpoint", *GONE},
+    "a short tail is not in local memory": {"not_searched", "unknown"},
+    "their entries were evicted, or are within the GPU's hit": GONE,
+    "the directory does not name the other engine, which has an older copy": GONE,
+    "an answer was not saved, since the previous ones had gone unused": {"not_saved"},
+    "a state at a prompt's very end is not saved, which is uncertain with drafts": {
+        "no_checkpoint"
+    },
+    "a state was dropped, since saves had pinned their share of the GPU": {"no_checkpoint"},
+    "no earlier prompt or answer ends there, so it has no checkpoint": {"no_checkpoint"},
+}
+"""The reasons that fit each cause of ``admissions.py``. The other causes are races with a request
+or a save in flight, which the connector may or may not have noticed."""
+
+
+class Reasons:
+    def __init__(self, layout, failures):
+        self._layout, self._failures = layout, failures
+        self._admissions, self._causes = defaultdict(list), {}
+        self._computed = defaultdict(set)
+
+    def admitted(self, admission):
+        self._admissions[admission.name].append(admission)
+
+    def caused(self, admission, cause):
+        self._causes.setdefault(admission.name, cause)
+
+    def answered(self, engine, answer):
+        self._computed[engine].update(self._layout.names(answer.prompt + answer.answer[:-1], 0))
+
+    def check(self, engine, account):
+        admissions = self._admissions[account.name]
+        last, cached = admissions[-1], sum(account.cached.values())
+        reason, cause = next(iter(account.computed)), self._causes.get(account.name)
+        names = self._layout.names(last.text[:-1], 0)
+        total = cached + sum(account.computed.values())
+        known = self._layout.block_tokens * sum(name in self._computed[engine] for name in names)
+        wrong = {
+            "has other sums": (cached, total) != (last.hit, len(last.text)),
+            "has another own hit": account.cached["own"] != min(account.own, cached),
+            f"has missed since {cause}": reason not in REASONS.get(cause, {reason}),
+            f"has had {known} tokens computed here": reason == "never_seen"
+            and known > cached + (EVERY + 1) * self._layout.block_tokens,
+            "has no failed load": reason == "load_failed" and not last.expected,
+        }
+        for how in filter(wrong.get, wrong):
+            self._failures.append(f"turn {account.name} {how}, but the connector says {account}")
