@@ -125,3 +125,21 @@ fit() {
     part scripts/test-engines oldest -q
     part scripts/test-engines pinned-newest -q
 }
+
+# Without these choices, a seed of the combinations draws what it did when it found a hang.
+first_choices=(chats=plain answers=short kill=no hang=no engine_pause=no weight_update=no)
+
+# This has the settings under which release 0.9 hung. With two nodes, its hit rate does not repeat.
+seed_that_hangs() { scripts/test-combinations oldest 8 --with "${first_choices[@]}"; }
+
+# Seeds 49 and 6 have hung too. 120 guards the hits at new user messages and shared prefixes, 1278
+# those at preemptions, and 1415 those after a recurrent model's answers.
+known_combinations() {
+    seed_that_hangs
+    scripts/test-combinations oldest 8 --over-ideal 1.475 --with nodes=1 "${first_choices[@]}"
+    scripts/test-combinations newest 49 --over-ideal 0.770 --with turns=short idle_bursts=no "${first_choices[@]}"
+    scripts/test-combinations newest 6 --over-ideal 0.988 --with "${first_choices[@]}"
+    scripts/test-combinations newest 120 --over-ideal 1.136
+    scripts/test-combinations newest 1278 --over-ideal 1.220
+    scripts/test-combinations newest 1415 --over-ideal 1.060
+}

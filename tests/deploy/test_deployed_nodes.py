@@ -93,7 +93,8 @@ def not_exported(metrics):
     queries += [target["expr"] for panel in DASHBOARD["panels"] for target in panel["targets"]]
     queries += [variable["query"] for variable in DASHBOARD["templating"]["list"]]
     asked = set()
-    for query in queries:
+    # A scalar has no labels, so the rest of its query does not ask it for any.
+    for query in (part for whole in queries for part in whole.split("scalar(")):
         groups = re.findall(r"\w+", " ".join(re.findall(r"by \((.*?)\)", query)))
         for name, matchers in re.findall(r"(?<!:)(p2pkv_\w+)(\{.*?\})?", query):
             asked |= {(name,), *((name, label) for label in groups)}

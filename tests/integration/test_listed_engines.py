@@ -9,6 +9,7 @@ from msgspec.structs import replace
 from test_monitoring import ODD_NAME, own_state, run, scrape  # noqa: F401
 
 from p2pkv.adapters.cache import Cache, usage
+from p2pkv.adapters.cache.prompts import PromptCounter
 from p2pkv.adapters.keys import BlockKeys, Fingerprint
 from p2pkv.protocol.prompt_tokens import MissReason, TokenSource
 
@@ -56,7 +57,9 @@ def test_every_view_has_the_same_three_shares_and_a_request_is_explained(cluster
     cache = start("gpu-1", model=ODD_NAME)
     cached = {TokenSource.OWN: 500, TokenSource.LOCAL: 200, TokenSource.DISK: 100}
     computed = {MissReason.EVICTED: 150, MissReason.NEVER_SEEN: 50}
-    cache.prompts.count("chatcmpl-7\x1b[2J\ud800-1a2b", cached, computed, 0, (0.001, 0, 0.02))
+    PromptCounter(cache.usage).count(
+        "chatcmpl-7\x1b[2J\ud800-1a2b", cached, computed, 0, (0.001, 0, 0.02)
+    )
     cluster.wait(lambda: shown(cluster, "status")["prompt_tokens"]["own"], "a report")
     shares = (
         "50.0% from the engine's own cache, 30.0% loaded (local memory 20.0%, disk 10.0%), 20.0%"
@@ -84,8 +87,9 @@ def test_every_view_has_the_same_three_shares_and_a_request_is_explained(cluster
 
 def test_a_burst_of_requests_is_counted_whole_although_only_the_latest_are_kept(cluster, start):
     cache, count = start("gpu-1"), usage.REQUESTS_MAX + 500
+    prompts = PromptCounter(cache.usage)
     for number in range(count):
-        cache.prompts.count(f"r{number}.", {TokenSource.OWN: 1}, {}, 0)
+        prompts.count(f"r{number}.", {TokenSource.OWN: 1}, {}, 0)
     cluster.wait(lambda: run(cluster, "explain", f"r{count - 1}.").exit_code == 0, "the last one")
     cluster.wait(lambda: shown(cluster, "status")["prompt_tokens"]["own"] == count, "all tokens")
 
