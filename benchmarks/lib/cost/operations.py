@@ -61,6 +61,11 @@ OPERATIONS = {
         "vllm.connector:P2PKVConnector.build_connector_meta",
         "vllm.connector:P2PKVConnector.update_connector_output",
     ],
+    "sources and reasons": [
+        "vllm.scheduler.hits.accounting:HitAccounting.scheduled",
+        "vllm.scheduler.saves.saves:BlockSaves._note_computed",
+        "worker.worker:ConnectorWorker._path",
+    ],
     "report": [
         "vllm.connector:P2PKVConnector.get_kv_connector_stats",
         "cache.usage:Reporter._report",
