@@ -20,13 +20,12 @@ from p2pkv.commands.output import (
 )
 from p2pkv.commands.parameters import Json, with_connection
 from p2pkv.config import ClientConfig
-from p2pkv.protocol.prompt_tokens import CURES, LOADED, MEANINGS, TokenSource
+from p2pkv.protocol.prompt_tokens import CURES, ID_CHARACTERS_MAX, LOADED, MEANINGS, TokenSource
 from p2pkv.server.monitoring.formatting import duration
 
 if TYPE_CHECKING:
     from p2pkv.server.monitoring.reports import EngineList, RequestReport
 
-ID_CHARACTERS_MAX = 256
 _COLUMNS = (
     *("host", "pid>", "model", "engine", "p2pkv", "fingerprint", "transport", "direct", "caching"),
     *("own>", "loaded>", "computed>", "last report"),

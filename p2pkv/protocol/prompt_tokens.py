@@ -87,5 +87,7 @@ CURES: Final = {
 BY_SOURCE: Final = {source: f"prompt:{source}" for source in TokenSource}
 BY_REASON: Final = {reason: f"computed:{reason}" for reason in MissReason}
 """The names of the counters in a usage report."""
+ID_CHARACTERS_MAX: Final = 256
+"""A longer request id is cut."""
 RESETS: Final = "resets"
 """Counts how often an engine has deleted all blocks of its fingerprint."""

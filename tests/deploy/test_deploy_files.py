@@ -522,10 +522,12 @@ def test_the_dashboard_uses_metrics_that_the_engines_export():
     from p2pkv.adapters.sglang import counters
 
     # vLLM's Rust frontend exports none of ours, so only what no node can know comes from there.
-    exported = {f"sglang:p2pkv_{name}" for name in counters.TEXTS}
-    assert set(re.findall(r"\w+:p2pkv_\w+", json.dumps(DASHBOARD))) <= exported
-    exported |= {f"vllm:p2pkv_{name}_total" for name in COUNTS if name.startswith("lookups")}
-    assert set(re.findall(r"\w+:p2pkv_\w+", json.dumps(ALERTS))) <= exported
+    exported = {f"sglang:p2pkv_{name}" for name in counters.BY_STATE}
+    assert set(re.findall(r"\w+:p2pkv_\w+", json.dumps(DASHBOARD))) == exported
+    names = ("lookups", "lookups_unavailable")
+    assert all(name in COUNTS and f"{name}_total" in counters.TEXTS for name in names)
+    exported = {f"{engine}:p2pkv_{name}_total" for engine in ("vllm", "sglang") for name in names}
+    assert set(re.findall(r"\w+:p2pkv_\w+", json.dumps(ALERTS))) == exported
 
 
 @pytest.mark.processes

@@ -9,14 +9,18 @@ from collections.abc import Mapping
 from p2pkv.adapters import logs
 from p2pkv.adapters.cache.hit_counts import REPORT_NS
 from p2pkv.adapters.cache.usage import Reporter
-from p2pkv.protocol.prompt_tokens import BY_REASON, BY_SOURCE, MissReason, TokenSource
+from p2pkv.protocol.prompt_tokens import (
+    BY_REASON,
+    BY_SOURCE,
+    ID_CHARACTERS_MAX,
+    MissReason,
+    TokenSource,
+)
 from p2pkv.protocol.wire import RequestUsage
 from p2pkv.server.monitoring.formatting import printable
 from p2pkv.server.monitoring.shares import PromptTokens
 
 log = logs.logger(__name__)
-
-ID_CHARACTERS_MAX = 256
 
 
 class PromptCounter:

@@ -93,8 +93,8 @@ class RequestUsage(Body, frozen=True):
     """Describes the prompt of a request that has begun to run. ``prompt_tokens`` has the names."""
 
     id: Name
-    time: float
-    """The Unix time at which it began to run."""
+    time: Annotated[float, Limit(ge=0, le=1 << 40)]
+    """The Unix time at which it began to run. Any client may report one, so it must be a date."""
     tokens: _Tokens
     """Its tokens by source."""
     computed: _Tokens

@@ -1,5 +1,9 @@
 """What a node keeps of the engines that report to it, and of their requests."""
 
+import math
+
+import pytest
+from msgspec import ValidationError, msgpack
 from msgspec.structs import replace
 from test_findings import seen
 
@@ -120,3 +124,9 @@ def test_the_advice_names_the_cure_for_the_largest_reason_that_has_one():
     assert "`evicted`, with 10.0%" in tokens.advice()
     assert "more memory" in tokens.advice()
     assert "no cache could" in PromptTokens.of([counts, {"computed:never_seen": 40}]).advice()
+
+
+@pytest.mark.parametrize("time", [1e300, -1e300, math.inf, math.nan])
+def test_a_request_whose_time_explain_could_not_print_is_rejected(time):
+    with pytest.raises(ValidationError):
+        msgpack.decode(msgpack.encode(RequestUsage("r", time, {}, {})), type=RequestUsage)

@@ -25,6 +25,7 @@ from typing import Any
 
 from p2pkv.adapters.blocks.hits import Found
 from p2pkv.adapters.blocks.plans import RecencyUpdate, Run, Transfer
+from p2pkv.adapters.blocks.prompt_accounts import MOVING_REQUESTS
 from p2pkv.adapters.exclusive.policy import Hit
 from p2pkv.adapters.exclusive.recalls import Outcome
 from p2pkv.adapters.vllm.scheduler.exclusive.block_states import ONLY_IN_ENGINE, BlockEvent
@@ -46,8 +47,6 @@ from p2pkv.adapters.vllm.scheduler.tracking import (
     TablesOf,
 )
 from p2pkv.protocol.wire import Touching
-
-MOVING_REQUESTS = 64
 
 
 class ExclusiveCaching(InclusiveCaching):
