@@ -194,7 +194,8 @@ _SCHEDULER: list[FitRule] = [
     Uses(
         f"{_CORE}.kv_cache_manager:KVCacheManager",
         """allocate_slots(request=, new_computed_blocks=, ...) free(request)
-        pop_blocks_for_free(request) get_block_ids(request_id)""",
+        pop_blocks_for_free(request) get_block_ids(request_id)
+        cache_blocks(request, num_computed_tokens)""",
     ),
     Uses(f"{_CORE}.kv_cache_manager:KVCacheBlocks", "blocks get_block_ids()"),
     Uses(f"{_CORE}.kv_cache_coordinator:KVCacheCoordinator", "single_type_managers"),
@@ -211,7 +212,7 @@ _SCHEDULER: list[FitRule] = [
     Uses(
         f"{_CORE}.block_pool:BlockPool",
         """blocks null_block kv_event_queue touch(blocks) free_blocks(ordered_blocks)
-        free_block_queue get_num_free_blocks()""",
+        free_block_queue get_num_free_blocks() get_new_blocks(num_blocks)""",
     ),
     Uses(f"{_CORE}.single_type_kv_cache_manager:FullAttentionManager", "block_pool"),
     Uses(f"{_CORE}.kv_cache_utils:FreeKVCacheBlockQueue", "_cached_head", since=(0, 36)),

@@ -330,10 +330,10 @@ def test_deferred_blocks_get_directory_entries_when_their_request_finishes():
 def test_an_aborted_load_no_longer_shrinks_the_margin_of_write_backs():
     engine = Engine()
     write_backs = engine.scheduler.caching.write_backs
-    write_backs.load_started(engine.scheduler._tracked["r"].progress, 50)
-    assert write_backs._demand.loading == 50
+    write_backs.load_started("r", 50)
+    assert write_backs.demand.loading == 50
     engine.finish()
-    assert write_backs._demand.loading == 0
+    assert write_backs.demand.loading == 0
 
 
 @pytest.fixture

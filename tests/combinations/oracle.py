@@ -137,6 +137,8 @@ class Oracle:
     def _loads_start(self, _, keys, plan, marker):
         for load in plan.loads:
             self._loads[load.request] = load
+            if load.swap:  # Its write-back has the load's event, and reads each block before it.
+                self._flushed(None, keys, load.swap.write_back, None)
             self.shadow.write_begins(load.blocks, "a load", self._loads_event)
             self.counts["loads"] += 1
 

@@ -22,6 +22,7 @@ CAUSES = {
     "keep": "a request's end",
     "save_rest": "a request's end",
     "_sweep": "a sweep",
+    "start_swap": "a swap",
     "flush": "a flush",
     "save_output_states": "an output's state",
     "save_states": "a prompt's state",

@@ -153,7 +153,7 @@ class Recorder:
                 self._unwanted_outputs.add(name)
         self.records += [each._replace(at=time.monotonic()) for each in self._accounts]
         self._accounts.clear()
-        for save in plan.saves:
+        for save in *plan.saves, *(load.swap.write_back for load in plan.loads if load.swap):
             blocks = {(r.first_shard // SHARDS_MAX, name) for r in save.runs for name in r.hashes}
             self._saves[save.job] = Save(time.monotonic(), blocks, save.is_write_back)
             self.records.append(self._saves[save.job])

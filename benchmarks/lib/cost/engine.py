@@ -21,6 +21,7 @@ from lib.cost.agents import ANSWER_TOKEN
 from lib.cost.connectors import NoStore
 from lib.cost.llm import memory_of
 from lib.cost.meter import Meter
+from lib.playback.connectors import swapped_blocks
 from lib.playback.timing import VirtualTime
 
 EMPTY_STEP_S = 0.001
@@ -143,7 +144,8 @@ class Engine:
                 worker.handle_preemptions(step.kv_connector_metadata)
                 worker.bind_connector_metadata(step.kv_connector_metadata)
         self._store.finish_copies()
-        tokens = step.num_scheduled_tokens
+        tokens, swapped = step.num_scheduled_tokens, swapped_blocks(step.kv_connector_metadata)
+        self._allocated = [block for block in self._allocated if block.block_id not in swapped]
         output = self._forward(tokens)
         self._write_checkpoints(step)
         with self._meter:

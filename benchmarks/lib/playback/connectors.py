@@ -12,6 +12,13 @@ from lib.playback.timing import Background, Link, pools_in
 from p2pkv.adapters.cache.job_pool import Job
 
 
+def swapped_blocks(metadata: Any) -> set[int]:
+    """Returns the newly allocated blocks that a step's swaps still have to write back."""
+    loads = getattr(getattr(metadata, "step", None), "loads", ())
+    swaps = filter(None, (getattr(load, "swap", None) for load in loads))
+    return {block for swap in swaps for block in swap.write_back.blocks}
+
+
 class P2PKVTransfers:
     """``scheduler`` and ``worker`` are the two instances of the connector."""
 
@@ -30,7 +37,9 @@ class P2PKVTransfers:
     def planned_blocks(metadata: Any) -> tuple[int, int]:
         """Returns how many blocks a step saves and loads."""
         plan = metadata.step
-        return sum(len(s.blocks) for s in plan.saves), sum(len(s.blocks) for s in plan.loads)
+        loaded = sum(len(load.blocks) for load in plan.loads)
+        swapped = sum(len(load.swap.write_back.blocks) for load in plan.loads if load.swap)
+        return sum(len(save.blocks) for save in plan.saves), loaded + swapped
 
     def settle(self) -> None:
         """Runs all background jobs that are not transfers."""

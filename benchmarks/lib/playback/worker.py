@@ -18,7 +18,12 @@ from vllm.distributed.kv_transfer import get_kv_transfer_group, has_kv_transfer_
 from vllm.v1.outputs import KVConnectorOutput, ModelRunnerOutput
 from vllm.v1.worker.cpu_worker import CPUWorker
 
-from lib.playback.connectors import LazyOffloadTransfers, NoTransfers, P2PKVTransfers
+from lib.playback.connectors import (
+    LazyOffloadTransfers,
+    NoTransfers,
+    P2PKVTransfers,
+    swapped_blocks,
+)
 from lib.playback.decoding import Decoding
 from lib.playback.scale import ANSWER_TOKENS, BLOCK_TOKENS, TOKEN_S, Conditions
 from lib.playback.timing import Link, VirtualTime
@@ -140,7 +145,8 @@ class PlaybackWorker(CPUWorker):
         if connector is not None:
             connector.handle_preemptions(metadata)
         # Until that call, vLLM's offloading may still read the blocks that this step reuses.
-        self._memory.spoil(self._allocated)
+        self._memory.check_again(self._allocated)
+        self._memory.spoil(list(set(self._allocated) - swapped_blocks(metadata)))
         self._allocated = []
         if connector is None:
             output = self._compute(step, starts_transfers=False)

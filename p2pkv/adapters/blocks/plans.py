@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence, Set
-from itertools import chain
+from itertools import chain, compress
 from operator import attrgetter
 from typing import NamedTuple
 
@@ -29,6 +29,11 @@ class Run(NamedTuple):
     first_shard: int = 0
     """Keys count the shards of that group from this number (see ``sequence_keys``)."""
     home: int = HASHED
+
+    def some(self, picked: Sequence[bool]) -> Run:
+        """Returns the run with only the blocks for which ``picked`` is True."""
+        hashes, blocks = list(compress(self.hashes, picked)), list(compress(self.blocks, picked))
+        return self._replace(hashes=hashes, blocks=blocks)
 
 
 class RecencyUpdate(NamedTuple):
@@ -68,6 +73,8 @@ class Transfer(NamedTuple):
     """True if a request may be waiting for a save, so that it should begin as early as is safe."""
     begins_early: bool = False
     """True if a save begins before its step's forward pass. Only ``UnwrittenBlocks`` sets this."""
+    swap: Swap | None = None
+    """Set for a load into blocks whose former contents must be saved first."""
 
     @property
     def is_write_back(self) -> bool:
@@ -76,6 +83,20 @@ class Transfer(NamedTuple):
     @property
     def blocks(self) -> list[int]:
         return list(chain.from_iterable([run.blocks for run in self.runs]))
+
+    def runs_with(self, blocks: Set[int]) -> list[Run]:
+        """Returns the runs, reduced to these blocks."""
+        runs = (run for run in self.runs if not blocks.isdisjoint(run.blocks))
+        return [run.some(list(map(blocks.__contains__, run.blocks))) for run in runs]
+
+
+class Swap(NamedTuple):
+    """The write-back that is part of a load; see ``worker/swaps.py``."""
+
+    write_back: Transfer
+    slice_blocks: int
+    is_redundant: bool
+    """True if the store may evict each slice's values once they are loaded."""
 
 
 class StepPlan(NamedTuple):
@@ -107,6 +128,8 @@ class WorkerFacts(NamedTuple):
     """The worker saves this many bytes of a block, by the number of the group of layers."""
     parts: str = ""
     """Which layers are replicated on how many ranks, or "" if one count is used for all layers."""
+    can_swap: bool = False
+    """True if no other rank loads its values, and its blocks themselves are checked for NaNs."""
 
 
 class CopyPath(NamedTuple):

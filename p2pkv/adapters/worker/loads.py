@@ -37,7 +37,9 @@ from p2pkv.adapters.worker.fetching import fetch_all
 from p2pkv.adapters.worker.local_copies import copy_local
 from p2pkv.adapters.worker.options import WorkerOptions
 from p2pkv.adapters.worker.relayed_loads import Window, load_windows, windows_of
+from p2pkv.adapters.worker.saves import QueuedSave, Saver
 from p2pkv.adapters.worker.shards import same_ranks
+from p2pkv.adapters.worker.swaps import run_swap
 from p2pkv.adapters.worker.whole_loads import WholeLoad
 from p2pkv.client_access import ClientAccess
 
@@ -85,6 +87,8 @@ class QueuedLoad:
     failure: NotLoaded | None = None
     """The reason for the load's first failure."""
     reads_local_disk: bool = False
+    write_back: QueuedSave | None = None
+    """Set for a swap."""
 
     @property
     def is_slow(self) -> bool:
@@ -118,13 +122,14 @@ class Loader:
         cache: Cache,
         batcher: Batcher,
         buffers: Buffers,
+        saver: Saver,
         options: WorkerOptions,
         tally: Tally,
         rank: int,
     ) -> None:
         self._cache, self._options, self._tally = cache, options, tally
         self._batcher, self._groups, self._buffers = batcher, batcher.groups, buffers
-        self._failure_log = FailureLog(log)
+        self._saver, self._failure_log = saver, FailureLog(log)
         self._lock = threading.Lock()
         self._registered, self._rank = batcher.registered, rank
         self._relay_buffers = RelayBuffers(cache.client)
@@ -143,7 +148,10 @@ class Loader:
         after = EarlierWork(marker)
         for transfer in plan.loads:
             sample = self._batcher.sample(keys, transfer.runs, SAMPLED_RUNS)
-            self._queue(QueuedLoad(keys, transfer, after, self._local_share(sample)))
+            load = QueuedLoad(keys, transfer, after, self._local_share(sample))
+            if transfer.swap:
+                load.write_back = self._saver.queue_for_swap(keys, transfer.swap.write_back)
+            self._queue(load)
 
     def take_finished(self) -> dict[str, Sequence[int]]:
         """Returns the requests whose load has finished since the last call, each with the blocks
@@ -200,7 +208,7 @@ class Loader:
         if self._dequeue(load):
             self._tally.add(load_seconds=max(0.0, time.perf_counter() - load.after.ready_at))
             self._failure_log.report_dropped("load", why)
-            self._report(load.transfer, 0, NotLoaded.LATE if why == LATE else NotLoaded.QUEUE_FULL)
+            self._report(load, 0, NotLoaded.LATE if why == LATE else NotLoaded.QUEUE_FULL)
 
     def _run(self, load: QueuedLoad) -> None:
         if load.is_late:
@@ -220,7 +228,7 @@ class Loader:
                 self._queue(load)
             else:
                 reason = NotLoaded.LATE if load.is_late else load.failure or NotLoaded.ERROR
-                self._report(load.transfer, loaded, reason)
+                self._report(load, loaded, reason)
 
     def _locate(self, load: QueuedLoad) -> None:
         """Builds a load's keys, and replaces its estimated ``local_share`` by the exact one."""
@@ -234,7 +242,10 @@ class Loader:
             self._cache.host.has(keys)
         ) / len(keys)
 
-    def _report(self, transfer: Transfer, loaded: int, reason: NotLoaded) -> None:
+    def _report(self, load: QueuedLoad, loaded: int, reason: NotLoaded) -> None:
+        transfer = load.transfer
+        if load.write_back:
+            self._saver.drop(load.write_back, "the load into its blocks could not begin")
         if failed := self._batcher.blocks(transfer.runs)[loaded:]:
             self._tally.skip(reason, len(failed))
             self._tally.add(load_failed_blocks=len(failed))
@@ -245,6 +256,8 @@ class Loader:
 
     def _load(self, load: QueuedLoad) -> int:
         """Runs one load, and returns the number of leading blocks that were loaded."""
+        if load.write_back:
+            return self._swap(load, load.write_back)
         begin, done, size, came, has_gap = time.perf_counter(), 0, 0, 0, False
         with load.uploads:
             for whole in load.parts:
@@ -263,6 +276,17 @@ class Loader:
                 done, size = done + came, size + came * memory.pages.block_bytes
                 has_gap = came < len(whole.blocks)
         self._count(load, begin, done, size)
+        return done
+
+    def _swap(self, load: QueuedLoad, write_back: QueuedSave) -> int:
+        def load_slice(part: LoadPart) -> int:
+            with load.uploads:
+                return self._load_part(part, load)
+
+        (whole,) = load.parts
+        done, seconds = run_swap(self._saver, write_back, load.transfer, whole, load_slice)
+        size = done * self._groups[whole.group].pages.block_bytes
+        self._count(load, time.perf_counter() - seconds, done, size)
         return done
 
     def _count(self, load: QueuedLoad, begin: float, blocks: int, size: int) -> None:

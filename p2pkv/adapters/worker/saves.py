@@ -6,7 +6,7 @@ import math
 import threading
 import time
 from collections import Counter
-from collections.abc import Generator, Iterable, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterable, Iterator, Sequence, Set
 from contextlib import closing, contextmanager
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -123,6 +123,26 @@ class Saver:
                 self._write_back(save, stored)
         return not _has_failed(save, _reasons(save, set(save.transfer.blocks) - stored))
 
+    def queue_for_swap(self, keys: WorkerKeys, planned: Transfer) -> QueuedSave:
+        """Returns a write-back that the caller must pass to ``writing_back`` or to ``drop``."""
+        return self._own_part(keys, planned, None)
+
+    @contextmanager
+    def writing_back(self, save: QueuedSave) -> Iterator[Callable[[Set[int]], None]]:
+        """Yields a function that writes some of a swap's blocks back. The caller has waited for
+        the engine's earlier work."""
+        stored, save.is_taken = set[int](), True
+        try:
+            with self._write_back_in_parts(save, stored) as write:
+                yield write
+        finally:
+            self._save_ended(save, _reasons(save, set(save.transfer.blocks) - stored))
+
+    def mark_redundant(self, save: QueuedSave, runs: Sequence[Run]) -> None:
+        """Makes room for a swap's write-back by letting the store evict these ``runs``."""
+        assert save.transfer.recency is not None
+        self._toucher.mark_redundant(save.keys, runs, save.transfer.recency.engine)
+
     def close(self) -> None:
         self._threads.shutdown(wait=False)
 
@@ -132,7 +152,7 @@ class Saver:
         for job in jobs:
             if save := self._in_flight.get(job):
                 save.is_cancelled = True
-                self._drop(save, CANCELLED)
+                self.drop(save, CANCELLED)
 
     def take_done(self) -> SavesDone | None:
         """Returns the saves that have finished since the last call, or None if there are none and
@@ -151,7 +171,7 @@ class Saver:
         return save.marker is None and time.perf_counter() - save.ready_at > self._behind_s
 
     def _submit(self, save: QueuedSave) -> None:
-        job = Job(partial(self._run, save), partial(self._drop, save))
+        job = Job(partial(self._run, save), partial(self.drop, save))
         if not save.blocks:
             if self._take(save):
                 self._save_ended(save, ())
@@ -205,7 +225,8 @@ class Saver:
                 self._caught_up_at = now
             save.ready_at, save.marker = max(save.ready_at, self._caught_up_at), None
 
-    def _drop(self, save: QueuedSave, why: str) -> None:
+    def drop(self, save: QueuedSave, why: str) -> None:
+        """Reports a save as failed, unless it has begun."""
         if not self._take(save):
             return
         self._failure_log.report_dropped("save", why)
@@ -218,19 +239,30 @@ class Saver:
         self._save_ended(save, [reason] * save.blocks)
 
     def _write_back(self, save: QueuedSave, stored: set[int]) -> None:
-        """Runs a write-back: stores the missing blocks, then updates the recency of all its
-        blocks."""
+        with self._write_back_in_parts(save, stored) as write:
+            write(set(save.transfer.blocks))
+
+    @contextmanager
+    def _write_back_in_parts(
+        self, save: QueuedSave, stored: set[int]
+    ) -> Iterator[Callable[[Set[int]], None]]:
+        """Yields a function that stores the missing ones among some blocks. At the end, it updates
+        the recency of all blocks."""
         whole = save.transfer
         runs = self._toucher.lacking(save.keys, whole, save.left_s)
         lacking = whole._replace(runs=runs, recency=None)
         stored |= set(whole.blocks).difference(lacking.blocks)
-        if lacking.runs:
-            present, save.transfer = len(stored), lacking
-            try:
-                self._save([save], stored)
-            finally:
-                save.transfer = whole
-            self._tally.add(late_saved_blocks=len(stored) - present)
+
+        def write(blocks: Set[int]) -> None:
+            if some := lacking.runs_with(blocks):
+                present, save.transfer = len(stored), lacking._replace(runs=some)
+                try:
+                    self._save([save], stored)
+                finally:
+                    save.transfer = whole
+                self._tally.add(late_saved_blocks=len(stored) - present)
+
+        yield write
         # ``lacking`` moved only this rank's shards in the eviction order. Put all ranks' shards
         # together again, or a flush would insert its next batch between them.
         self._toucher.after_puts(save.keys, [whole], stored, save.left_s)

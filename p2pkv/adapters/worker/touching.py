@@ -10,7 +10,7 @@ from __future__ import annotations
 import math
 import sys
 from collections.abc import Collection, Container, Iterable, Iterator, Sequence
-from itertools import compress, groupby
+from itertools import groupby
 
 from p2pkv.adapters.blocks.plans import RecencyUpdate, Run, Transfer
 from p2pkv.adapters.cache import Cache
@@ -58,12 +58,20 @@ class SaveToucher:
         for run, shards in own:
             spans += spans_of(shards, run.first, run.hashes, run.home, Touching.USED)
         found = iter(self._toucher.send([spans], save.recency.engine, timeout)[others:])
-        runs = (_some(run, [not next(found) for _ in run.blocks]) for run in save.runs)
+        runs = (run.some([not next(found) for _ in run.blocks]) for run in save.runs)
         return [run for run in runs if run.blocks]
 
     def _saved_shards(self, keys: WorkerKeys, run: Run) -> list[BlockKeys]:
         parts = self._batcher.saved_parts[run.group]
         return [shard for at in parts for shard in keys.held(run, self._groups[at])]
+
+    def mark_redundant(self, keys: WorkerKeys, runs: Iterable[Run], engine: int) -> None:
+        """Has the store evict this rank's values of these runs first."""
+        spans: list[TouchSpan] = []
+        for run in runs:
+            shards = self._saved_shards(keys, run)
+            spans += spans_of(shards, run.first, run.hashes, run.home, Touching.REDUNDANT)
+        self._toucher.send([spans], engine)
 
     def has_newer(self, keys: WorkerKeys, save: Transfer, timeout: float) -> bool:
         """Returns True if the store still has the earlier batches of a flush."""
@@ -119,7 +127,7 @@ def _spans(keys: WorkerKeys, save: Transfer, blocks: Container[int]) -> Iterator
                 yield from _anchor(keys, eviction_position, before)
                 yield from eviction_position.companions
         shards = keys.of_shards(eviction_position.shards[run.group])
-        some, stop = _some(run, picked), 0
+        some, stop = run.some(picked), 0
         for is_miss, alike in groupby(some.blocks, eviction_position.unsaved.__contains__):
             start, stop = stop, stop + len(list(alike))
             how = Touching.USED if is_miss else eviction_position.how
@@ -132,8 +140,3 @@ def _anchor(
     if before:
         shards = keys.of_shards(eviction_position.shards[before.group])
         yield from spans_of(shards, before.first, before.hashes, before.home, Touching.BEFORE)
-
-
-def _some(run: Run, picked: Sequence[bool]) -> Run:
-    hashes, blocks = list(compress(run.hashes, picked)), list(compress(run.blocks, picked))
-    return run._replace(hashes=hashes, blocks=blocks)

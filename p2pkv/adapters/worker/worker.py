@@ -103,9 +103,9 @@ class ConnectorWorker:
                     warm_up(self._groups, buffers[0], rows)
             except RuntimeError as e:  # The engine can still serve, as after a failed transfer.
                 log.warning("a copy kernel failed at startup, so loads and saves may too: %s", e)
-        self._loader = Loader(cache, batcher, self._load_buffers, options, tally, rank)
         of_saves = self._save_buffers if for_saves else self._load_buffers
         self._saver = Saver(cache, batcher, of_saves, options, tally)
+        self._loader = Loader(cache, batcher, self._load_buffers, self._saver, options, tally, rank)
         self._registers = registers
         self._recent: tuple[WorkerKeys, Run] | None = None
         """The last run of the latest transfer."""

@@ -18,7 +18,7 @@ from __future__ import annotations
 
 import sys
 import time
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence, Set
 from functools import partial
 from itertools import chain
 from typing import Any
@@ -35,12 +35,12 @@ from p2pkv.adapters.vllm.scheduler.exclusive.recall_holder import RecallHolder
 from p2pkv.adapters.vllm.scheduler.exclusive.record import CachingRecord
 from p2pkv.adapters.vllm.scheduler.exclusive.selection import WriteBackSelector, names_of, offers_of
 from p2pkv.adapters.vllm.scheduler.exclusive.split_hits import SplitHits
+from p2pkv.adapters.vllm.scheduler.exclusive.swaps import Swaps
 from p2pkv.adapters.vllm.scheduler.exclusive.write_backs import WriteBacks
 from p2pkv.adapters.vllm.scheduler.saves.saves import BlockSaves
 from p2pkv.adapters.vllm.scheduler.saves.stored import InStore
 from p2pkv.adapters.vllm.scheduler.tracking import (
     RequestAdmission,
-    RequestProgress,
     SchedulerContext,
     State,
     Tables,
@@ -62,7 +62,9 @@ class ExclusiveCaching(InclusiveCaching):
         )
         self._candidates = Candidates(context, saves.planner, selector, toucher)
         self._split_hits = SplitHits(context, self._checkpoints.turns, write_backs)
-        self._holder = parts.recalls and RecallHolder(parts.recalls, layers, selector, write_backs)
+        swaps = self._swaps = Swaps(selector, write_backs, len(pool.blocks), parts.cache_blocks)
+        recalls = parts.recalls
+        self._holder = recalls and RecallHolder(recalls, layers, selector, write_backs, swaps)
         self._moving_left = 0
         """Conversations count as moving between engines for this many more requests."""
         self._was_reset = False
@@ -79,8 +81,31 @@ class ExclusiveCaching(InclusiveCaching):
         is_possible = found.complete and not self.policy.is_backing_off
         return is_possible and self._split_hits.must_wait(record, found, own)
 
-    def must_wait(self, progress: RequestProgress, hit: Iterable[Any], requests: int) -> bool:
-        return self.write_backs.must_wait(progress, hit, requests)
+    def must_wait(
+        self, record: CachingRecord, hit: Iterable[Any], requests: int, own_load: int
+    ) -> bool:
+        progress, swaps = record.progress, self._swaps
+        at = progress.hit_tokens // self._layers.hash_tokens
+        if swaps.is_writing(record.request.block_hashes[at : at + 1]):
+            return True
+        is_swap = (
+            swaps.suits(own_load) and self._may_be_redundant(record) and self._moving_left <= 0
+        )
+        record.swapped_blocks = own_load * is_swap
+        return self.write_backs.must_wait(progress, hit, requests, record.swapped_blocks)
+
+    def allocating(self, record: CachingRecord, blocks: int) -> None:
+        if record.swapped_blocks:
+            self._swaps.allocating(record.request.request_id, blocks)
+
+    def with_swap(self, record: CachingRecord, load: Transfer) -> Transfer:
+        if not record.swapped_blocks:
+            return load
+        # The store may give up only blocks that this request is allowed to save again.
+        savable = self._planner.savable_blocks(record.saves) * self._block
+        is_own = savable >= record.progress.hit_tokens and not record.inclusive_blocks
+        is_redundant = is_own and self._may_be_redundant(record)
+        return self._swaps.start(record.request, load, is_redundant=is_redundant)
 
     def admitted(self, record: CachingRecord, admission: RequestAdmission) -> None:
         """Reports a request's hit to the policy."""
@@ -105,7 +130,7 @@ class ExclusiveCaching(InclusiveCaching):
             if self._has_checkpoints or self._moving_left > 0:
                 record.inclusive_blocks = policy.shared_tokens(names, in_use) // self._block
         self.write_backs.admitted(progress)
-        if found and admission.load:
+        if found and admission.load and not record.swapped_blocks:
             self._load_started(record, found, own, admission.end)
 
     def _block_names(self, record: CachingRecord) -> Sequence[bytes]:
@@ -134,10 +159,12 @@ class ExclusiveCaching(InclusiveCaching):
         is_in_memory = end <= found.disk.memory_prefix
         if self._may_be_redundant(record) and is_in_memory and all(found.local_blocks(start, end)):
             blocks = self._layers.blocks(end - start) * self._layers.blocks_per_block
-            self.write_backs.load_started(record.progress, blocks)
+            self.write_backs.load_started(record.request.request_id, blocks)
 
-    def load_ended(self, record: CachingRecord) -> None:
-        self.write_backs.load_ended(record.progress)
+    def loads_ended(self, requests: Collection[str], failed: Set[int]) -> None:
+        self._swaps.loads_ended(requests, failed)
+        for name in requests:
+            self.write_backs.load_ended(name)
 
     # -- a running request
 
@@ -181,7 +208,8 @@ class ExclusiveCaching(InclusiveCaching):
         planner.mark_redundant(saves, range(0))
         if record.has_moved and saves.origin is not None:
             self._take_over(record, planner.savable_blocks(saves))
-        if not (self._may_be_redundant(record) and saves.origin is not None):
+        was_swapped = self._swaps.take_only_copy(record.request.request_id)
+        if not ((was_swapped or self._may_be_redundant(record)) and saves.origin is not None):
             return
         if not (tables := tables_of(record.request.request_id)):
             return
@@ -224,7 +252,7 @@ class ExclusiveCaching(InclusiveCaching):
         )
         if record.saves.there:
             self._touch(record, first, stop, Touching.USED)()
-        else:  # No lookup has shown that the store lacks them.
+        if record.swapped_blocks or not record.saves.there:  # No lookup shows which it lacks.
             self._planner.save_from(record.saves, first)
         return last + 1
 
@@ -267,12 +295,14 @@ class ExclusiveCaching(InclusiveCaching):
             self.policy.finished(self._block_names(record), stop * self._block)
 
     def released(self, record: CachingRecord) -> None:
+        self._swaps.take_only_copy(record.request.request_id)
         self.write_backs.released(record.progress)
 
     def finishing(self, record: CachingRecord, tables: Tables) -> None:
         saves, progress, policy = record.saves, record.progress, self.policy
         offer = self._saves.disk_admission.defer(saves, tables)
-        self.released(record)
+        self._swaps.finishing(record.request.request_id)
+        self.write_backs.released(progress)
         stop = self._planner.saved_blocks(saves)
         if not stop or (saves.has_gap and not record.is_redundant):
             return
@@ -317,6 +347,7 @@ class ExclusiveCaching(InclusiveCaching):
         """Starts the write-backs that are due. A dirty block counts as dropped if vLLM has
         reallocated it to one of the step's transfers."""
         self._was_reset, selector = False, self._selector
+        self._swaps.end_step()
         missed = self._recalls.take_missed() if self._recalls else 0
         if missed and (self.policy.is_exclusive or selector.has_dirty):
             self.policy.recalls_failed(missed)
@@ -337,6 +368,7 @@ class ExclusiveCaching(InclusiveCaching):
         super().forget()
         self._selector.forget()
         self.write_backs.forget()
+        self._swaps.forget()
         if self._holder:
             self._holder.forget()
         self.policy.reset()

@@ -6,7 +6,7 @@ finishes, so that all its blocks age from then on.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence, Set
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -19,10 +19,10 @@ from p2pkv.adapters.placement.directory import DirectoryEntry
 from p2pkv.adapters.placement.toucher import Toucher
 from p2pkv.adapters.vllm.scheduler.exclusive.checkpoints import RequestCheckpoints
 from p2pkv.adapters.vllm.scheduler.exclusive.record import CachingRecord
+from p2pkv.adapters.vllm.scheduler.exclusive.swaps import CacheBlocks
 from p2pkv.adapters.vllm.scheduler.saves.saves import BlockSaves
 from p2pkv.adapters.vllm.scheduler.tracking import (
     RequestAdmission,
-    RequestProgress,
     SchedulerContext,
     State,
     Tables,
@@ -40,6 +40,8 @@ class CachingParts(NamedTuple):
     recalls: Recalls | None = None
     can_recall: Callable[[], bool] = lambda: False
     """Returns True while the engine's mailbox is open."""
+    cache_blocks: CacheBlocks | None = None
+    """Without it, no load is a swap."""
 
 
 class Caching:
@@ -53,12 +55,23 @@ class Caching:
         """Returns True while a request waits for blocks that it can use only by loading them."""
         return False
 
-    def must_wait(self, progress: RequestProgress, hit: Iterable[Any], requests: int) -> bool:
-        """Returns True if a request's admission must wait for a write-back."""
+    def must_wait(
+        self, record: CachingRecord, hit: Iterable[Any], requests: int, own_load: int
+    ) -> bool:
+        """Returns True if a request's admission must wait for a write-back. ``own_load`` is
+        ``StoreHits.own_load``."""
         return False
 
+    def allocating(self, record: CachingRecord, blocks: int) -> None:
+        """Notes that vLLM is about to take free blocks for the request that need not wait."""
+
+    def with_swap(self, record: CachingRecord, load: Transfer) -> Transfer:
+        """Returns a request's load as it goes to the workers."""
+        return load
+
     def admitted(self, record: CachingRecord, admission: RequestAdmission) -> None: ...
-    def load_ended(self, record: CachingRecord) -> None: ...
+    def loads_ended(self, requests: Collection[str], failed: Set[int]) -> None:
+        """Notes that these requests' loads have ended, and that some blocks have ``failed``."""
 
     def scheduled(
         self,
@@ -108,7 +121,7 @@ class InclusiveCaching(Caching):
         self._context, self._layers, self._names = context, context.layers, context.names
         self._held_blocks, self._block = context.held_blocks, context.layers.block_tokens
         self._saves, self._planner = saves, saves.planner
-        self._toucher, self.policy, self._reporter, self._recalls, self._can_recall = parts
+        self._toucher, self.policy, self._reporter, self._recalls, self._can_recall, _ = parts
         self._checkpoints = RequestCheckpoints(context, saves.planner)
         self._ended: dict[str, Callable[[], None]] = {}
         """Sends the recency update of each finished request whose last saves are in flight."""

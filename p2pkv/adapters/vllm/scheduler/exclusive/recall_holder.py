@@ -12,6 +12,7 @@ from p2pkv.adapters.blocks.layer_groups import LayerGroups
 from p2pkv.adapters.blocks.recalling import name_tokens
 from p2pkv.adapters.exclusive.recalls import AcceptedRecall, Outcome, Recall, Recalls
 from p2pkv.adapters.vllm.scheduler.exclusive.selection import STEP_BLOCKS_MAX, WriteBackSelector
+from p2pkv.adapters.vllm.scheduler.exclusive.swaps import Swaps
 from p2pkv.adapters.vllm.scheduler.exclusive.write_backs import WriteBacks, WriteState
 
 
@@ -33,9 +34,10 @@ class RecallHolder:
         layers: LayerGroups,
         selector: WriteBackSelector,
         write_backs: WriteBacks,
+        swaps: Swaps,
     ) -> None:
         self._recalls, self._layers = recalls, layers
-        self._selector, self._write_backs = selector, write_backs
+        self._selector, self._write_backs, self._swaps = selector, write_backs, swaps
         self._begun: dict[AcceptedRecall, _Recalled] = {}
 
     def step(self, digest: str, offer_running: Callable[[Recall], None], now: int) -> None:
@@ -52,6 +54,8 @@ class RecallHolder:
                 self._advance(accepted, offer_running)
 
     def _advance(self, accepted: AcceptedRecall, offer_running: Callable[[Recall], None]) -> None:
+        if self._swaps.is_writing(accepted.recall.names):
+            return
         if accepted not in self._begun:
             offer_running(accepted.recall)
             self._begun[accepted] = self._recalled(accepted.recall)

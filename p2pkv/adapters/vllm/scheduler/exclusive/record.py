@@ -30,6 +30,8 @@ class CachingRecord:
     """True if its blocks come from another engine, which can recall them."""
     has_run: bool = False
     """True once a step has computed some of it, since it last got its blocks."""
+    swapped_blocks: int = 0
+    """The length of its latest load, if that is a swap or is about to be admitted as one."""
     is_redundant: bool = False
     """True if the blocks that the request started with were marked as redundant in the store."""
     inclusive_blocks: int = 0

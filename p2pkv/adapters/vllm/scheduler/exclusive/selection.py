@@ -6,7 +6,7 @@ written back before vLLM drops them. ``write_backs.py`` decides when that happen
 
 The blocks of a finished request become *candidates*. A candidate is *dirty* if its request ran
 under exclusive caching, and it has not been written back since (see ``block_states.py``).
-Candidates are selected for a write-back in four ways:
+Candidates are selected for a write-back in five ways:
 
 * A *sweep* advances a cursor through vLLM's queue of free blocks, ahead of the evictions. With a
   hybrid model, it continues to the start of a conversation. Once vLLM has evicted the end, it
@@ -17,6 +17,7 @@ Candidates are selected for a write-back in four ways:
 * A waiting request may be unable to use them, since only the store has their checkpoint or a block
   before them, or since it is on another engine, which recalls them. They are then written back, so
   that it can load them (``WriteBacks.write_now``).
+* A long load takes the blocks after the cursor, and writes them back itself (``swaps.py``).
 * A *flush* runs before the engine stops or sleeps, if any candidate is dirty. It takes the
   candidates newest first, up to the store's estimated capacity.
 
@@ -45,11 +46,12 @@ The following steps show that a write-back never stores a wrong block under a ke
    computed yet: ``UnwrittenBlocks`` decides when its save begins. A flush needs no hold: it blocks
    the scheduler's thread until no rank reads any more, so nothing is allocated meanwhile. Before a
    sleep, the flush runs before vLLM resets its cache. It is skipped after a call to the workers
-   that may have changed their memory, such as a weight update.
+   that may have changed their memory, such as a weight update. A swap needs no hold either: its
+   check comes right before the allocation, after which only its own job uses the blocks.
 5. A key has the engine fingerprint of the step plan (the message to the workers) that carries its
    save. ``forget`` drops all candidates when the fingerprint changes and at every reset, and
-   ``InFlightSaves.forget`` drops the saves that no plan has carried yet. So the fingerprint is the
-   one under which the save was allowed.
+   ``InFlightSaves.forget`` and ``Swaps.forget`` drop the saves that no plan has carried yet. So the
+   fingerprint is the one under which the save was allowed.
 """
 
 from __future__ import annotations
@@ -373,11 +375,23 @@ class WriteBackSelector:
                 due.append(number)
             wanted -= number not in reused
             last, passing[number] = number, block.block_hash
+        selection = self._select_due(due)
+        self._passed.update({b: passing[b] for b in filterfalse(selection.__contains__, passing)})
+        return WriteBack(selection, list(passing))
+
+    def _select_due(self, due: Sequence[int]) -> Selection:
         selection = self.select(reversed(due))
         self.note_reused(others := list(filterfalse(selection.__contains__, due)))
         self.states.apply(BlockEvent.SAVE, self._all_valid(others))  # The rest are duplicates.
-        self._passed.update({b: passing[b] for b in filterfalse(selection.__contains__, passing)})
-        return WriteBack(selection, list(passing))
+        return selection
+
+    def take_for_swap(self, count: int, demand: Demand) -> Selection:
+        """Makes vLLM's next allocation of ``count`` blocks leave the margin that others need.
+        Returns those of its blocks that must be written back."""
+        surplus = max(0, self._margin(demand.reused) - demand.margin)
+        taken = list(self._after_cursor(count - surplus))
+        patches.move_free_blocks(self._pool, taken, None)
+        return self._select_due(self.states.among([b.block_id for b in taken], UNWRITTEN))
 
     def give_back(self, write_back: WriteBack, blocks: list[Any]) -> None:
         """Frees a write-back's blocks, and moves them before the cursor.

@@ -22,7 +22,7 @@ from p2pkv.adapters.blocks.plans import RecencyUpdate, Run, Transfer
 from p2pkv.adapters.cache.cost_model import CostModel
 from p2pkv.adapters.exclusive.policy import Policy, is_slow
 from p2pkv.adapters.vllm import internals
-from p2pkv.adapters.vllm.scheduler.exclusive.block_states import DIRTY
+from p2pkv.adapters.vllm.scheduler.exclusive.block_states import DIRTY, BlockEvent
 from p2pkv.adapters.vllm.scheduler.exclusive.margin import Demand
 from p2pkv.adapters.vllm.scheduler.exclusive.selection import (
     STEP_BLOCKS_MAX,
@@ -66,8 +66,8 @@ class _InFlight:
     write_back: WriteBack
     prefill_s: float
     """The time to recompute all blocks that saves had pinned at its start, including its own."""
-    is_for_preemption: bool
-    """Its blocks were about to be reused, so cancelling it would lose them."""
+    is_final: bool
+    """Its blocks are about to be reused, so cancelling it would lose them."""
     elapsed_s: float = 0.0
     """Its time in flight, without prefill steps: the engine loses nothing during such steps."""
 
@@ -95,7 +95,7 @@ class WriteBacks:
         self._in_flight: dict[int, _InFlight] = {}
         self._waiting = self._none_waiting = Demand(self._held_blocks.pool_size)
         """What the request that waits in this step needs."""
-        self._loading: dict[RequestProgress, int] = {}
+        self._loading: dict[str, int] = {}
         """The blocks that become redundant when each load in flight has finished."""
         self._kept = 0
         """The blocks pinned for the write-backs of requests that finished in this step."""
@@ -115,13 +115,13 @@ class WriteBacks:
         """Notes that a request has finished, was preempted, or has lost its whole load."""
         self._running.discard(progress)
         self._prefilling.discard(progress)
-        self._loading.pop(progress, None)
+        self.load_ended(progress.request.request_id)
 
-    def load_started(self, progress: RequestProgress, blocks: int) -> None:
-        self._loading[progress] = blocks
+    def load_started(self, name: str, blocks: int) -> None:
+        self._loading[name] = blocks
 
-    def load_ended(self, progress: RequestProgress) -> None:
-        self._loading.pop(progress, None)
+    def load_ended(self, name: str) -> None:
+        self._loading.pop(name, None)
 
     @property
     def _need(self) -> _Need:
@@ -164,14 +164,25 @@ class WriteBacks:
         )
         return Transfer(job, "", runs_of(selection), is_urgent=True, recency=recency)
 
-    def _start(self, write_back: WriteBack, *, is_for_preemption: bool = False) -> None:
+    def _start(self, write_back: WriteBack, *, is_final: bool = False) -> None:
         selection = write_back.selection
         free = partial(self._selector.give_back, write_back)
         job = self._in_flight_saves.hold_for_write_back(list(selection), free)
-        blocks = self._held_blocks.count / self._layers.blocks_per_block
-        prefill_s = blocks * (self._cost_model.cost_s(0) or 0)
-        self._in_flight[job] = _InFlight(write_back, prefill_s, is_for_preemption)
+        self._in_flight[job] = _InFlight(write_back, self._prefill_s(), is_final)
         self._in_flight_saves.start_write_back(self._transfer(job, selection))
+
+    def _prefill_s(self, more_blocks: int = 0) -> float:
+        blocks = (self._held_blocks.count + more_blocks) / self._layers.blocks_per_block
+        return blocks * (self._cost_model.cost_s(0) or 0)
+
+    def start_swap(self, selection: Selection, load: Transfer) -> Transfer:
+        """Returns the write-back of a ``load``'s former blocks, which its request holds."""
+        selection = {b: selection[b] for b in filter({*load.blocks}.__contains__, selection)}
+        job, both_ways = self._in_flight_saves.hold_for_write_back([]), 2 * len(load.blocks)
+        self._in_flight[job] = _InFlight(WriteBack(selection, ()), self._prefill_s(both_ways), True)
+        write_back = self._transfer(job, selection)
+        self._selector.states.apply(BlockEvent.EVICT, selection)
+        return write_back
 
     # -- at the end of a request
 
@@ -181,11 +192,13 @@ class WriteBacks:
 
         If the limit on pinned blocks does not allow all of them, it takes only the leading ones.
         """
-        demand = self._demand
+        demand = self.demand
         is_at_risk = is_urgent or self._spare + demand.writing < demand.headroom
         if self._kept >= STEP_BLOCKS_MAX or not is_at_risk:
             return
         own = blocks()
+        if self._layers.plain:  # A sweep or a swap takes the others in time.
+            own = own[-2 * demand.headroom :]
         if selection := self._selector.select(own[: max(0, self._room(len(own)))]):
             self._kept += len(selection)
             self._start(WriteBack(selection, list(reversed(selection))))
@@ -199,7 +212,7 @@ class WriteBacks:
         """
         blocks = [*needed, *rest[: max(0, self._room(len(rest)))]] if self._allowed > 0 else []
         if selection := self._selector.select(blocks):
-            self._start(WriteBack(selection, list(reversed(selection))), is_for_preemption=True)
+            self._start(WriteBack(selection, list(reversed(selection))), is_final=True)
 
     # -- for a waiting request
 
@@ -225,7 +238,9 @@ class WriteBacks:
 
     # -- in each step
 
-    def must_wait(self, progress: RequestProgress, hit: Iterable[Any], requests: int) -> bool:
+    def must_wait(
+        self, progress: RequestProgress, hit: Iterable[Any], requests: int, swapped: int = 0
+    ) -> bool:
         """Returns True if a request's admission must wait for a write-back.
 
         A request waits only while something will end that wait: a write-back that is in flight or
@@ -233,15 +248,17 @@ class WriteBacks:
         holds blocks does not count, since it may be queued behind this one.
 
         ``hit`` has the blocks that the request reuses from vLLM's prefix cache, and ``requests`` is
-        the number of unfinished requests.
+        the number of unfinished requests. The ``swapped`` blocks of its load need no margin.
         """
-        return self._gains_by_waiting(progress, hit, requests - len(self._running)) and (
+        return self._gains_by_waiting(progress, hit, requests - len(self._running), swapped) and (
             self._in_flight_saves.write_back_blocks > 0
             or any(internals.is_running(each.request) for each in self._running)
-            or self._sweep(self._demand._replace(loading=0), is_idle=True)
+            or self._sweep(self.demand._replace(loading=0), is_idle=True)
         )
 
-    def _gains_by_waiting(self, progress: RequestProgress, hit: Iterable[Any], queued: int) -> bool:
+    def _gains_by_waiting(
+        self, progress: RequestProgress, hit: Iterable[Any], queued: int, swapped: int
+    ) -> bool:
         """Returns True if write-backs pin so many blocks that admitting the request would make vLLM
         preempt another, or if it would evict dirty blocks and write-backs are not too slow.
 
@@ -259,7 +276,9 @@ class WriteBacks:
         blocks += sum(len(layers.needed(g, own, hit_tokens).positions) for g in layers.windows)
         # The rest of the hit, such as a system prompt that is in use, takes no free block.
         reused = {b.block_id for b in hit if b.prev_free_block is not None} if fits else set()
-        self._waiting = self._none_waiting._replace(waiting=blocks, reused=reused, queued=queued)
+        self._waiting = self._none_waiting._replace(
+            waiting=blocks - swapped, reused=reused, queued=0 if swapped else queued
+        )
         if not fits:
             return False
         taken = blocks + len(reused) + OUTPUT_BLOCKS * layers.blocks_per_block
@@ -270,10 +289,10 @@ class WriteBacks:
         # Room for a write-back appears when requests finish, but only if no new one takes it.
         if not self._in_flight and self._allowed <= 0:
             return False
-        return selector.would_lose(self._demand)
+        return selector.would_lose(self.demand)
 
     @property
-    def _demand(self) -> Demand:
+    def demand(self) -> Demand:
         need, may_wait = self._need, self._policy.trusts_write_backs
         return (self._waiting if may_wait else self._none_waiting)._replace(
             # A write-back takes fewer steps than half a block has tokens.
@@ -295,7 +314,7 @@ class WriteBacks:
         unsent = {save.job for save in self._in_flight_saves.planned}
         for job, in_flight in self._in_flight.items():
             self._watch(job, in_flight, 0 if job in unsent else step_s)
-        if (is_exclusive or selector.has_dirty) and selector.is_due(demand := self._demand):
+        if (is_exclusive or selector.has_dirty) and selector.is_due(demand := self.demand):
             self._sweep(demand)
         self._waiting, self._kept = self._none_waiting, 0
         selector.end_step()
@@ -319,7 +338,7 @@ class WriteBacks:
         in_flight.elapsed_s += step_s
         if is_slow(in_flight.elapsed_s, in_flight.prefill_s):
             self._policy.write_back_failed()
-        elif in_flight.is_for_preemption:
+        elif in_flight.is_final:
             return
         # Cancel only below half of the reserve, since requests are expected to use some of it.
         if self._held_blocks.free < sum(self._need) // 2 and not write_back.is_cancelled:

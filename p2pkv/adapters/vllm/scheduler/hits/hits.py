@@ -86,8 +86,24 @@ class StoreHits:
         free = self._context.held_blocks.free * layers.block_tokens // layers.blocks_per_block
         return self._matcher.matched(record, own_tokens, now, free)
 
+    def own_load(self, record: HitRecord) -> int:
+        """Returns the length in blocks of the load that ``matched`` has offered, if this engine
+        has saved it in local memory and no other load reads it. Otherwise returns 0."""
+        progress, found = record.progress, record.found
+        start, end = progress.own_tokens, progress.hit_tokens
+        if not (found and start < end <= found.disk.memory_prefix):
+            return 0
+        is_shared = found.blocks.foreign_tokens(start) or self.loads.has_any_from(
+            progress.request, start
+        )
+        return (
+            0
+            if is_shared or not all(found.local_blocks(start, end))
+            else self._layers.blocks(end - start)
+        )
+
     def allocated(
-        self, record: HitRecord, tables: Tables, tokens: int, now: int
+        self, record: HitRecord, tables: Tables, tokens: int, now: int, *, is_swap: bool = False
     ) -> RequestAdmission | None:
         """Plans the load of this many ``tokens``. Returns None if the request was admitted before,
         and now runs after its load."""
@@ -120,6 +136,8 @@ class StoreHits:
         if self._requester:
             self._requester.end(record)
         load = self._load(record, tables, progress.own_tokens, end) if tokens else None
+        if load:
+            self.loads.add(progress.request, progress.own_tokens, end, is_swap=is_swap)
         return RequestAdmission(not progress.is_allocated, tables, found, recall, load, end)
 
     def _load(self, record: HitRecord, tables: Tables, start: int, end: int) -> Transfer:
@@ -146,7 +164,6 @@ class StoreHits:
         within_s = budget and max(budget, LOAD_MIN_S)
         load = Transfer(self._new_job(), request.request_id, runs, within_s, length=length)
         self._unsent.append(load)
-        self.loads.add(request, start, end)
         return load
 
     def end_step(self, blocked: HitRecord | None, now: int) -> None:

@@ -29,11 +29,11 @@ class InFlightLoads:
         """These requests have finished, and vLLM keeps their blocks until their loads are
         reported."""
 
-    def add(self, request: VllmRequest, start: int, end: int) -> None:
-        name = request.request_id
-        load = self._loads[name] = RequestLoad(
-            request, start, end, self._hash_behind(request, start), self._shared_at(start, end)
-        )
+    def add(self, request: VllmRequest, start: int, end: int, *, is_swap: bool = False) -> None:
+        """A swap takes its values out of the store, so no other load may read any of them."""
+        name, first = request.request_id, self._hash_behind(request, start)
+        shared_at = start // self._layers.hash_tokens if is_swap else self._shared_at(start, end)
+        load = self._loads[name] = RequestLoad(request, start, end, first, shared_at)
         self._by_first.setdefault(load.first, {})[name] = load
         self._unreported.add(name)
 
@@ -58,6 +58,10 @@ class InFlightLoads:
         at = tokens // self._layers.hash_tokens
         # A streaming request may retract the hash.
         return b"".join(request.block_hashes[at : at + 1])
+
+    def has_any_from(self, request: VllmRequest, start: int) -> bool:
+        """Returns True if a load begins with the request's block after ``start`` tokens."""
+        return self._hash_behind(request, start) in self._by_first
 
     def take(self, name: str) -> RequestLoad | None:
         """Forgets the load of a request, and returns it if there was one."""

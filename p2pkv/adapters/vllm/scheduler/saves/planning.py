@@ -120,7 +120,7 @@ class SavePlanner:
 
     @staticmethod
     def save_from(record: SaveRecord, start: int) -> None:
-        record.saved = min(record.saved, start)
+        record.saved, record.there = min(record.saved, start), ()
 
     def begin_step(self, *, lacks_blocks: bool) -> None:
         self._in_flight_saves.begin_step(lacks_blocks=lacks_blocks)
