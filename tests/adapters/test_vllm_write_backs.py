@@ -25,7 +25,7 @@ from vllmside import (
 from p2pkv.adapters.blocks.hits import Found
 from p2pkv.adapters.blocks.layer_groups import LayerGroup, LayerGroups, LayerKind
 from p2pkv.adapters.blocks.lookups import Lookups
-from p2pkv.adapters.blocks.plans import RecencyUpdate, StepPlan, Transfer
+from p2pkv.adapters.blocks.plans import RecencyUpdate, StepPlan, Swap, Transfer
 from p2pkv.adapters.blocks.recalling import RecallRequester
 from p2pkv.adapters.blocks.tally import Tally
 from p2pkv.adapters.blocks.written_blocks import WrittenBlocks
@@ -557,6 +557,45 @@ def test_a_nan_neither_fails_a_write_back_nor_drops_its_other_conversations(is_f
         assert not worker.take_saved().failed
     assert sorted(map(int, store.values.values())) == [0, 2, 3]
     assert tally.take()["nonfinite_blocks"] == 1
+
+
+def swapping_worker():
+    """Returns a store, a memory and their worker, and a swap of five blocks in three slices."""
+    store, memory = Store(), Memory({block: b"former %d" % block for block in range(5)})
+    with mock.patch("p2pkv.adapters.worker.saves.SaveToucher") as toucher:
+        worker = ConnectorWorker(store, memory, 0, Options(staging_bytes=4096), Tally())
+    loaded, former = (runs_of(chain(5, seed), list(range(5)), 0, 5, 64) for seed in (0, 1))
+    keys = worker._keys_for(StepPlan(FINGERPRINT, [Transfer(0, "", loaded)], []))
+    store.values = dict.fromkeys(keys.of(loaded[0], worker._groups[0]), b"newcomer")
+    toucher().lacking.return_value, toucher().long_blocks.return_value = former, 100
+    write_back = Transfer(2, "", former, recency=RecencyUpdate(Touching.WRITTEN_BACK, 1, {}))
+    load = Transfer(1, "r", loaded, swap=Swap(write_back, 2, is_redundant=True))
+    return store, memory, worker, toucher(), StepPlan(FINGERPRINT, [load], [])
+
+
+def test_a_swap_saves_each_slice_before_it_loads_it_and_then_gives_its_values_up():
+    store, memory, worker, toucher, plan = swapping_worker()
+    marked = []
+    toucher.mark_redundant = lambda keys, runs, _: marked.append(
+        (runs[0].blocks, len(store.values))
+    )
+    worker.start_loads(plan)
+    assert worker.settle(FOREVER_S)
+    assert list(store.values.values())[5:] == [b"former %d" % block for block in range(5)]
+    assert set(memory.blocks.values()) == {b"newcomer"}
+    assert marked == [([0], 6), ([1, 2], 8)]
+    assert worker.take_finished() == {"r": []}
+    done = worker.take_saved()
+    assert (done.counts, done.failed) == ({2: 1}, set())
+
+
+def test_a_swap_that_cannot_be_queued_reports_both_its_load_and_its_write_back_as_failed():
+    store, _, worker, _, plan = swapping_worker()
+    store.load_pool.close(FOREVER_S)
+    worker.start_loads(plan)
+    assert worker.take_finished() == {"r": [0, 1, 2, 3, 4]}
+    done = worker.take_saved()
+    assert (done.counts, done.failed) == ({2: 1}, {2})
 
 
 # -- recalls

@@ -11,6 +11,7 @@ from combinations.fleet import PATIENCE_S
 from combinations.planted import BUGS
 from combinations.second_rank import SecondRank
 from p2pkv.adapters.exclusive.policy import Policy, State
+from p2pkv.adapters.vllm.scheduler.exclusive import caching, swaps
 from p2pkv.adapters.vllm.scheduler.saves.in_flight import InFlightSaves
 
 FAILING_SHARE = 0.15
@@ -74,6 +75,7 @@ class Engine(engine.Engine):
     def __init__(self, model, settings, tenant, transfer):
         self._chance = settings.random("races/engine")
         second = SecondRank() if settings.ranks == 2 else None
+        caching.MOVING_REQUESTS = swaps.SLICE_SHARE = 0  # Swaps would be rare in this traffic.
         super().__init__(model, settings, tenant, transfer)
         self._worker.chance, self._ranks = self._chance, [self._transfers]
         if second:

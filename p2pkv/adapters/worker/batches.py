@@ -59,6 +59,9 @@ class LoadPart(NamedTuple):
         """Returns a part with only the blocks at these indices."""
         if len(places) == len(self.blocks):
             return self
+        if type(places) is range and not self.origins:
+            keys = self.keys[places.start * shards : places.stop * shards]
+            return LoadPart(self.group, self.blocks[places.start : places.stop], keys)
         values: list[int] = []
         for at in places:
             values += range(at * shards, (at + 1) * shards)

@@ -234,6 +234,8 @@ class Loader:
         """Builds a load's keys, and replaces its estimated ``local_share`` by the exact one."""
         parts = self._batcher.by_part(load.keys, load.transfer.runs, loads=True)
         load.parts = load.parts or [LoadPart(*part) for part in parts]
+        if load.write_back:  # The scheduler has checked that a swap reads only local memory.
+            return
         keys: list[bytes] = []
         for part in load.parts:
             keys += part.keys

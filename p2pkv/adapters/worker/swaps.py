@@ -38,6 +38,7 @@ def run_swap(
                 began = time.perf_counter()
                 loaded += load_slice(part)
                 seconds += time.perf_counter() - began
-            if swap.is_redundant and loaded == places.stop:
+            # The scheduler marks the last slice with the rest, when the request begins to run.
+            if swap.is_redundant and loaded == places.stop < total:
                 saver.mark_redundant(write_back, load.runs_with(blocks))
     return loaded, seconds

@@ -68,6 +68,8 @@ class _InFlight:
     """The time to recompute all blocks that saves had pinned at its start, including its own."""
     is_final: bool
     """Its blocks are about to be reused, so cancelling it would lose them."""
+    swapped: int = 0
+    """The blocks that a swap moves in both directions."""
     elapsed_s: float = 0.0
     """Its time in flight, without prefill steps: the engine loses nothing during such steps."""
 
@@ -168,18 +170,24 @@ class WriteBacks:
         selection = write_back.selection
         free = partial(self._selector.give_back, write_back)
         job = self._in_flight_saves.hold_for_write_back(list(selection), free)
-        self._in_flight[job] = _InFlight(write_back, self._prefill_s(), is_final)
+        prefill_s = self._prefill_s(self._held_blocks.count)
+        self._in_flight[job] = _InFlight(write_back, prefill_s, is_final)
         self._in_flight_saves.start_write_back(self._transfer(job, selection))
 
-    def _prefill_s(self, more_blocks: int = 0) -> float:
-        blocks = (self._held_blocks.count + more_blocks) / self._layers.blocks_per_block
-        return blocks * (self._cost_model.cost_s(0) or 0)
+    def _prefill_s(self, blocks: int) -> float:
+        return blocks / self._layers.blocks_per_block * (self._cost_model.cost_s(0) or 0)
 
     def start_swap(self, selection: Selection, load: Transfer) -> Transfer:
         """Returns the write-back of a ``load``'s former blocks, which its request holds."""
         selection = {b: selection[b] for b in filter({*load.blocks}.__contains__, selection)}
-        job, both_ways = self._in_flight_saves.hold_for_write_back([]), 2 * len(load.blocks)
-        self._in_flight[job] = _InFlight(WriteBack(selection, ()), self._prefill_s(both_ways), True)
+        job, own = self._in_flight_saves.hold_for_write_back([]), len(selection) + len(load.blocks)
+        # All transfers in flight share one link, so each may take as long as all together.
+        others = self._held_blocks.count + sum(self._loading.values())
+        for each in self._in_flight.values():
+            each.prefill_s, others = each.prefill_s + self._prefill_s(own), others + each.swapped
+        self._in_flight[job] = _InFlight(
+            WriteBack(selection, ()), self._prefill_s(others + own), True, own
+        )
         write_back = self._transfer(job, selection)
         self._selector.states.apply(BlockEvent.EVICT, selection)
         return write_back
