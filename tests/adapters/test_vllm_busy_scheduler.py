@@ -422,18 +422,18 @@ def test_a_turn_that_loads_waits_briefly_for_the_save_of_its_last_answer(ends):
 
 
 def test_a_preempted_request_waits_for_the_save_of_its_last_blocks():
-    engine = Engine(pool=9)
+    engine = Engine()
     asking = engine.admit(prompt(3))
     engine.generate(1, asking)
-    saves = [save for _ in range(5 * BLOCK) for save in engine.step(asking).saves]
-    assert sizes(saves) == [5]
+    saves = [save for _ in range(RUN_BLOCKS * BLOCK) for save in engine.step(asking).saves]
+    assert sizes(saves) == [RUN_BLOCKS]
     engine.step(preempted=[asking])
     engine.put(chain(3))
     assert engine.matched(asking) is None
-    engine.put(chain(8))
+    engine.put(chain(3 + RUN_BLOCKS))
     engine.report(saves)
     engine.now += 1
-    assert engine.matched(asking) == 8 * BLOCK
+    assert engine.matched(asking) == (3 + RUN_BLOCKS) * BLOCK
 
 
 def test_output_that_will_reach_max_tokens_is_saved_before_the_request_ends():
@@ -442,15 +442,6 @@ def test_output_that_will_reach_max_tokens_is_saved_before_the_request_ends():
     assert sizes(engine.generate(asking.max_tokens, asking)) == [3, 5]
     engine.end(asking)
     assert engine.generate(1) == []
-
-
-@pytest.mark.parametrize(("priority", "victim"), [(0, "2"), (1, "0")])
-def test_only_the_next_preemption_victims_output_is_saved_early(priority, victim):
-    engine = Engine(pool=31)
-    running = list(map(engine.admit, [prompt(2, 0, priority=priority), prompt(2, 1), prompt(2, 2)]))
-    saves = engine.generate(8 * BLOCK, *running)[3:]
-    assert engine.pool.get_num_free_blocks() == 1
-    assert ({save.request for save in saves}, sum(sizes(saves))) == ({victim}, 8)
 
 
 def test_a_preempted_request_that_still_has_its_blocks_leaves_no_gap():

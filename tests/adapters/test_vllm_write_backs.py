@@ -168,6 +168,27 @@ def test_only_a_blocks_first_write_back_counts_as_a_miss():
     assert engine.write_back([5, 3, 2, 1, 0]).recency.unsaved == {0, 1, 5}
 
 
+def test_the_store_evicts_a_checkpoint_as_a_unit_and_before_the_blocks_that_it_needs():
+    engine = Engine(HYBRID, before=inclusive)
+    engine.request.num_tokens, engine.request.block_hashes = 7 * BLOCK + 1, chain(7)
+    for table in engine.tables:
+        table += [next(engine.unused) for _ in range(3)]
+        engine.pool.touch(engine.pool.blocks[block] for block in table[-3:])
+    engine.step(3 * BLOCK)
+    engine.finish()
+    engine.step()
+    engine.report()
+    [prompt] = engine.toucher.submit.call_args.args[0]()
+    groups, names = {}, [name.hex().encode() for name in chain(7)]
+    order = [
+        (groups.setdefault(span.heads[0].split(b".")[1], len(groups)), at)
+        for span in prompt
+        for at, name in enumerate(names)
+        if name in span.tails
+    ]
+    assert order[order.index((1, 3)) + 1 :] == [(g, at) for g in (0, 1) for at in (4, 5, 6)]
+
+
 @pytest.mark.parametrize("before", [inclusive, for_others])
 def test_new_blocks_are_saved_immediately_if_they_are_not_redundant(before):
     assert Engine(before=before).saved == [0, 1, 2, 3]
@@ -411,9 +432,8 @@ def test_a_lookup_is_repeated_if_the_write_backs_since_then_are_forgotten():
 
 def test_a_write_back_is_not_charged_for_the_step_before_it_is_sent():
     engine = Engine()
-    engine.pool.touch(engine.pool.blocks[5:])  # A full cache writes back at a request's end.
     engine.step()
-    engine.finish()
+    engine.scheduler.preempting(engine.request, engine.tables)
     with mock.patch.object(engine.policy, "write_back_failed") as failed:
         for second, is_slow in enumerate([False, False, True], 1):
             engine.scheduler.time_prefills({}, second * SECOND_NS)
@@ -435,10 +455,9 @@ def test_a_failed_save_of_a_window_does_not_lose_the_deferred_blocks(finishes_fi
 @pytest.mark.parametrize("event", ["it fails", "the cache is reset", "its id is reused"])
 def test_blocks_that_are_pinned_for_a_write_back_are_released_if(event):
     engine = Engine()
-    engine.pool.touch(others := engine.pool.blocks[5:])  # A full cache makes it pin them.
+    engine.scheduler.preempting(engine.request, engine.tables)
     engine.finish()
     assert engine.pool.held[:4] == [1] * 4
-    engine.pool.free_blocks(others)
     engine.step()
     if event == "the cache is reset":
         engine.scheduler.forget_cached()
@@ -503,14 +522,13 @@ def test_a_sweep_holds_its_blocks_until_all_ranks_have_reported():
 @pytest.mark.parametrize("stage", ["saving", "saved", "write-back planned"])
 def test_nothing_is_written_back_under_a_later_fingerprint(stage):
     engine = Engine(HYBRID)
-    if stage == "write-back planned":
-        engine.reuse(7)  # A request that has lost its window is written back immediately.
-    else:
+    if stage != "write-back planned":
         engine.finish()
         engine.step()
     if stage != "saving":
         engine.report()
     if stage == "write-back planned":
+        engine.scheduler.preempting(engine.request, engine.tables)
         engine.finish()
         assert any(engine.pool.held)
     engine.scheduler.move_to(replace(FINGERPRINT, model="other"))

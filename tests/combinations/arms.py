@@ -12,6 +12,8 @@ WARM_UP_CACHES, SAMPLE_CACHES = 8, 10
 """Each engine serves this many times its cache, to fill the nodes and turn exclusive caching on,
 and then to have its computed tokens counted."""
 SAMPLES_MAX = 4
+TURNS_MIN, NOISE_MAX = 300, 0.09
+"""With fewer turns, two runs of one arm may differ by this share of the prompts' tokens."""
 LOSS_MAX = 0.01
 """The defaults may compute this share of the prompts' tokens more than inclusive caching does."""
 
@@ -62,20 +64,26 @@ class Comparison:
             lines[len(lines) // 2] = lines[len(lines) // 2]._replace(kills=True)
         return lines
 
+    def _is_conclusive(self, ours, inclusive):
+        """Nodes follow the real clock when they overflow, so a short sample may pass by chance."""
+        repeats = self._settings.nodes == 1 or self._settings.memory == "ample"
+        is_long = sum(map(len, self._scripts[1:])) >= TURNS_MIN
+        return ours <= inclusive + LOSS_MAX - (0 if repeats or is_long else NOISE_MAX)
+
     def _compare(self):
-        """A sample may have only a few dozen requests, so one that falls short is enlarged."""
+        """Judges the mean of all samples, and adds one until that is conclusive."""
         scripts, defaults = self._scripts, Arm(self._deployment, self._traffic)
         ours = inclusive = defaults.computed(scripts)
         with ExitStack() as stack:
             # Until exclusive caching turns on, the two arms are the same.
             if self._deployment.counts()["exclusive_caching_requests:exclusive"]:
                 other = Arm(fleet := self._inclusive(stack), self._traffic)
-                while ours > (inclusive := other.computed(scripts)) + LOSS_MAX:
-                    if len(scripts) > SAMPLES_MAX:
-                        self.failures.append(f"inclusive caching computes only {inclusive:.1%}")
-                        break
+                inclusive = other.computed(scripts)
+                while len(scripts) <= SAMPLES_MAX and not self._is_conclusive(ours, inclusive):
                     scripts.append(self._sample())
-                    ours = defaults.computed(scripts)
+                    ours, inclusive = defaults.computed(scripts), other.computed(scripts)
+                if ours > inclusive + LOSS_MAX:
+                    self.failures.append(f"inclusive caching computes only {inclusive:.1%}")
                 self.failures += fleet.violations()
         with ExitStack() as stack:
             ideal = Arm(self._ideal(stack), self._traffic)

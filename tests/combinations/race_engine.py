@@ -20,7 +20,6 @@ CAUSES = {
     "serve_recalls": "a recall",
     "completes_hit": "a split hit",
     "keep_preempted": "a preemption",
-    "keep": "a request's end",
     "save_rest": "a request's end",
     "_sweep": "a sweep",
     "start_swap": "a swap",

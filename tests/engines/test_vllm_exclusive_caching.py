@@ -444,33 +444,18 @@ LONG_OUTPUT = 2 * BLOCK - 4
 """With shorter outputs, requests would end before the next ones have filled the cache."""
 
 
-def serve_saturated(llm, prompts, seed):
-    """Returns the answers, and the number of write-backs that began at the end of a request."""
-    write_backs = core_of(llm).scheduler.connector._scheduler.caching.write_backs
-    keep, kept = write_backs.keep, []
-
-    def keep_and_count(*arguments, **keywords):
-        before = len(write_backs._in_flight)
-        keep(*arguments, **keywords)
-        kept.append(len(write_backs._in_flight) - before)
-
-    with mock.patch.object(write_backs, "keep", keep_and_count):
-        return serve(llm, prompts, seed, LONG_OUTPUT), sum(kept)
-
-
 @pytest.mark.parametrize("arguments", [{}, TWO_RANKS], ids=["one_rank", "two_ranks"])
-def test_a_saturated_engine_writes_requests_back_when_they_end(etcd, old, right, arguments):
+def test_a_saturated_engine_keeps_most_prompts(etcd, old, right, arguments):
     arguments = ENGINE | arguments | {"max_num_seqs": 14}  # These would hold the whole cache.
     right_long = right_answers(old, prompts_of(0), LONG_OUTPUT)
     with tight_store(etcd) as cluster, Engine(old, connector(cluster), **arguments) as engine:
         settle(engine, right)
         assert state(engine) == "exclusive"
         for seed in (None, 1, 2):
-            served, at_the_end = engine.do(serve_saturated, prompts_of(0) * 2, seed)
+            served = engine.do(serve, prompts_of(0) * 2, seed, LONG_OUTPUT)
             assert differences(served.answers, right_long * 2, 0.01) == []
             assert served.held_blocks == 0
             if seed is None:
-                assert at_the_end > 0
                 cached = sum(answer.cached for answer in served.answers[PROMPTS:])
                 assert cached > 0.6 * PROMPTS * PROMPT_BLOCKS * BLOCK
 

@@ -52,7 +52,6 @@ class Request:
     num_preemptions: int = 0
     num_prompt_tokens: int = 0
     max_tokens: int = 1 << 30
-    priority: int = 0
     block_hashes: list[bytes] = field(default_factory=list)
     kv_transfer_params: dict[str, Any] | None = None
     skip_reading_prefix_cache: bool = False

@@ -46,13 +46,14 @@ class _Agent:
     turns_left: int
 
 
-def plan_of(setup: Setup, seed: int) -> Plan:
-    turns = _turns(setup, random.Random(seed))
+def plan_of(setup: Setup, seed: int, user_share: float = USER_MESSAGE_SHARE) -> Plan:
+    """The fraction ``user_share`` of the turns are user messages."""
+    turns = _turns(setup, random.Random(seed), user_share)
     warm_up = list(islice(turns, OPENING_TURNS + setup.settling_turns))
     return Plan(warm_up, list(islice(turns, setup.measured_turns)))
 
 
-def _turns(setup: Setup, chance: random.Random) -> Iterator[Turn]:
+def _turns(setup: Setup, chance: random.Random, user_share: float) -> Iterator[Turn]:
     """Yields the turns of random open agents, whose prompts take ``open_share`` of the cache."""
     sizes, agents, sessions = setup.conversations, list[_Agent](), map("agent-{}".format, count())
 
@@ -72,7 +73,7 @@ def _turns(setup: Setup, chance: random.Random) -> Iterator[Turn]:
         yield Turn(agent.session, agent.prompt, answer)
         if chance.random() < SUB_AGENT_SHARE:
             begin(agent.prompt + text(sizes.question_tokens), SUB_AGENT_TURNS)
-        if chance.random() < USER_MESSAGE_SHARE:
+        if chance.random() < user_share:
             agent.prompt = agent.prompt[: agent.user_tokens] + text(sizes.question_tokens)
             agent.user_tokens = len(agent.prompt)
         else:

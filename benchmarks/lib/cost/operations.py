@@ -37,7 +37,11 @@ OPERATIONS = {
         "vllm.scheduler.hits.hits:StoreHits._load",
     ],
     "first save: plan": ["vllm.scheduler.saves.planning:SavePlanner._save"],
-    "save: put": ["worker.saves:Saver._run", "worker.saves:Saver.start"],
+    "save or write-back: put": [
+        "worker.saves:Saver._run",
+        "worker.saves:Saver._save",
+        "worker.saves:Saver.start",
+    ],
     "directory entry": [
         "placement.placer:Placer._publish",
         "placement.entry_writer:EntryWriter._write",
@@ -46,16 +50,17 @@ OPERATIONS = {
         "placement.toucher:Toucher._send_waiting",
         "vllm.scheduler.exclusive.caching:ExclusiveCaching._begin",
         "worker.touching:SaveToucher.after_puts",
+        "worker.touching:SaveToucher.mark_redundant",
     ],
     "write-back: select": [
         "vllm.scheduler.exclusive.write_backs:WriteBacks.step",
         "vllm.scheduler.exclusive.write_backs:WriteBacks.must_wait",
-        "vllm.scheduler.exclusive.write_backs:WriteBacks.keep",
+        "vllm.scheduler.exclusive.swaps:Swaps.allocating",
+        "vllm.scheduler.exclusive.swaps:Swaps.start",
         "vllm.scheduler.exclusive.candidates:Candidates.add",
         "vllm.scheduler.exclusive.selection:WriteBackSelector.add",
         "vllm.scheduler.exclusive.selection:WriteBackSelector.give_back",
     ],
-    "write-back: put": ["worker.saves:Saver._write_back"],
     "finish": ["vllm.connector:P2PKVConnector.request_finished_all_groups"],
     "step: plan, results": [
         "vllm.connector:P2PKVConnector.build_connector_meta",

@@ -25,6 +25,7 @@ class Workload(NamedTuple):
     conversation_tokens_max: int = busy.MODEL_TOKENS_MAX
     agents_model: str = ""
     """If this is one of ``MODELS``, branching agents run on such a model, with small blocks."""
+    user_share: float = agents.USER_MESSAGE_SHARE
 
     @property
     def token_bytes(self) -> int:
@@ -69,6 +70,7 @@ WORKLOADS = {
     "roomy": Workload(_ROOMY, is_exclusive=False),
     "agents": Workload(_AGENTS, conversation_tokens_max=40_000),
     **{f"branching_{model}": _branching(model, 1) for model in MODELS},
+    "reasoning": _branching("full", 2)._replace(user_share=1),
     **{f"branching_{model}_ample": _branching(model, 16) for model in MODELS},
 }
 
@@ -106,7 +108,7 @@ class Run(NamedTuple):
     def plan(self) -> agents.Plan:
         workload = WORKLOADS[self.workload]
         if workload.agents_model:
-            return agents.plan_of(self.setup, self.seed)
+            return agents.plan_of(self.setup, self.seed, workload.user_share)
         with mock.patch.object(turns, "MODEL_TOKENS_MAX", workload.conversation_tokens_max):
             plan = turns.plan_of(self.setup, self.seed)
         system = bytes(turns.system_prompt(self.setup, self.seed))

@@ -27,6 +27,8 @@ At startup:
 5. ``pages`` uploads a staged buffer, and scatters a buffer's blocks into the cache with a kernel.
 6. ``loads`` reports the blocks that failed to load, which the engine then computes.
 
+``swaps`` runs these steps for one slice of a load at a time, each after a save of its blocks.
+
 A save starts in ``saves``, is checked for NaNs in ``finite_check``, and takes the paths of batches
 in reverse. The client's code for copying to and from a GPU is in ``p2pkv.calls.tensors``.
 """

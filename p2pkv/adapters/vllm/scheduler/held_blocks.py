@@ -1,6 +1,6 @@
 """Holds references to vLLM's KV cache blocks, so that vLLM cannot reuse them during a save.
 
-A block is released when all workers have finished its save. No save begins while the fraction
+A block is released when all workers have finished its save. Saves wait while the fraction
 ``saving_share_max`` of the cache is held only by saves, so a slow store cannot starve the engine.
 
 Does no I/O.
@@ -43,8 +43,8 @@ def cached_prefix(pool: BlockPool, hashes: Iterable[bytes], group: int) -> Itera
 class HeldBlocks:
     """Pins each save job's blocks in vLLM's cache until all ``workers`` have finished the job.
 
-    So that a slow store cannot exhaust that cache, no save begins once saves pin ``fraction`` of
-    the pool. Blocks that a request also holds do not count, since pinning them costs nothing.
+    So that a slow store cannot exhaust that cache, saves have no room once they pin ``fraction``
+    of the pool. Blocks that a request also holds do not count, since pinning them costs nothing.
     """
 
     def __init__(self, pool: BlockPool, workers: int, fraction: float) -> None:
@@ -81,6 +81,10 @@ class HeldBlocks:
     def have_room(self) -> bool:
         """Returns True if another save may begin."""
         return next(self.jobs_beyond(self.alone_max - 1), None) is None
+
+    @property
+    def pin_under_half(self) -> bool:
+        return next(self.jobs_beyond(self.pool_size // 2), None) is None
 
     def __contains__(self, block: int) -> bool:
         """Returns True if the block is being saved as a full block."""
@@ -155,7 +159,7 @@ class HeldBlocks:
     def take(
         self, job: int, blocks: list[int], *, whole: bool = True, free: Free | None = None
     ) -> None:
-        """Pins blocks for a job. The caller has checked ``have_room``.
+        """Pins blocks for a job.
 
         With ``whole``, they are recorded as being saved in full, so that other requests skip them.
         ``free`` replaces ``pool.free_blocks`` for their release, which would make them vLLM's most

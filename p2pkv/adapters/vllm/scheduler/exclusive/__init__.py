@@ -5,5 +5,5 @@
 
 A finished request's blocks become ``candidates.py``. ``margin.py`` says how many are due for a
 write-back, ``selection.py`` selects them, and ``write_backs.py`` starts it. ``recall_holder.py``
-starts those that other engines ask for.
+starts those that other engines ask for, and ``swaps.py`` those that are part of a load.
 """

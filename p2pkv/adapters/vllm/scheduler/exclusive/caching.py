@@ -24,7 +24,7 @@ from itertools import chain
 from typing import Any
 
 from p2pkv.adapters.blocks.hits import Found
-from p2pkv.adapters.blocks.plans import RecencyUpdate, Run, Transfer
+from p2pkv.adapters.blocks.plans import RecencyUpdate, Transfer
 from p2pkv.adapters.blocks.prompt_accounts import MOVING_REQUESTS
 from p2pkv.adapters.exclusive.policy import Hit
 from p2pkv.adapters.exclusive.recalls import Outcome
@@ -318,21 +318,12 @@ class ExclusiveCaching(InclusiveCaching):
         if record.is_redundant or (policy.may_become_exclusive and not progress.is_for_others):
             in_use = self._used_by_others(tables, stop)
             policy.finished(self._block_names(record), stop * self._block, in_use)
-            runs = self._candidates.add(record, tables, stop, unsaved, earlier, offer)
+            self._candidates.add(record, tables, stop, unsaved, earlier, offer)
             if record.is_redundant:
-                self._keep_usable(record, runs)
+                self._candidates.refresh_checkpoint(record)
         if saves.deferred:  # Its write-back no longer has the tokens that a KV event needs.
             blocks = self._context.blocks_of(progress)
             self._saves.stored.add(InStore(saves, blocks, saves.deferred.start, stop))
-
-    def _keep_usable(self, record: CachingRecord, runs: Sequence[Run]) -> None:
-        """Writes a finishing request's ``runs`` back if its checkpoint is gone, or if vLLM may
-        evict them before a sweep."""
-        has_checkpoint = self._candidates.refresh_checkpoint(record)
-        if self.policy.trusts_write_backs:
-            blocks = chain.from_iterable(run.blocks for run in runs)
-            own = partial(self._held_blocks.unshared, blocks)
-            self.write_backs.keep(own, is_urgent=not has_checkpoint)
 
     # -- the engine
 

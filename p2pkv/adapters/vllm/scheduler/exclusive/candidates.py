@@ -79,8 +79,8 @@ class Candidates:
         unsaved: set[int],
         earlier: Sequence[TouchSpan] = (),
         offer: int | None = None,
-    ) -> list[Run]:
-        """Registers a request's blocks before ``stop`` for a write-back, and returns their runs."""
+    ) -> None:
+        """Registers a request's blocks before ``stop`` for a write-back."""
         tokens, saves = stop * self._block, record.saves
         runs, names = self._runs(record, tables, tokens), self._names.of(record.request)
         ends = [*self._planner.window_ends(saves), saves.last_state, tokens]
@@ -96,16 +96,12 @@ class Candidates:
         )
         if companions and record.is_redundant:
             self._toucher.submit(lambda: [companions])
-        return runs
 
-    def refresh_checkpoint(self, record: CachingRecord) -> bool:
-        """Makes vLLM keep a finishing request's checkpoint as long as its other blocks. Returns
-        False if a part of it is gone."""
-        checkpoint = [b for b in chain(*record.checkpoint.values()) if b.cached_as is not None]
-        cached = [each.block for each in checkpoint if self._is_cached(each)]
+    def refresh_checkpoint(self, record: CachingRecord) -> None:
+        """Makes vLLM keep a finishing request's checkpoint as long as its other blocks."""
+        cached = [b.block for b in chain(*record.checkpoint.values()) if self._is_cached(b)]
         self._selector.note_taken(cached)
         self._held_blocks.refresh(cached)
-        return len(cached) == len(checkpoint)
 
     def _runs(self, record: CachingRecord, tables: Tables, tokens: int) -> list[Run]:
         """Returns the request's found or saved full blocks among its first ``tokens``."""

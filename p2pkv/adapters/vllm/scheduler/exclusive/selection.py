@@ -12,8 +12,7 @@ Candidates are selected for a write-back in five ways:
   hybrid model, it continues to the start of a conversation. Once vLLM has evicted the end, it
   cannot use the rest, for which it has no window or state. So the store must have all of it by
   then.
-* If vLLM might evict a finishing request's blocks before a sweep reaches them, they are written
-  back immediately (``WriteBacks.keep``). So are those of a request that is being preempted.
+* A request that is being preempted is written back immediately, since vLLM reuses its blocks.
 * A waiting request may be unable to use them, since only the store has their checkpoint or a block
   before them, or since it is on another engine, which recalls them. They are then written back, so
   that it can load them (``WriteBacks.write_now``).

@@ -10,7 +10,7 @@ such delay.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from enum import Enum, auto
 from functools import partial
@@ -99,8 +99,6 @@ class WriteBacks:
         """What the request that waits in this step needs."""
         self._loading: dict[str, int] = {}
         """The blocks that become redundant when each load in flight has finished."""
-        self._kept = 0
-        """The blocks pinned for the write-backs of requests that finished in this step."""
         self._was_exclusive = False
         self._timed_since: int | None = None
         """The start of the last step, unless that was a prefill."""
@@ -192,24 +190,7 @@ class WriteBacks:
         self._selector.states.apply(BlockEvent.EVICT, selection)
         return write_back
 
-    # -- at the end of a request
-
-    def keep(self, blocks: Callable[[], Sequence[int]], *, is_urgent: bool) -> None:
-        """Writes back a finishing request's ``blocks`` if running requests might evict them before
-        a sweep does so.
-
-        If the limit on pinned blocks does not allow all of them, it takes only the leading ones.
-        """
-        demand = self.demand
-        is_at_risk = is_urgent or self._spare + demand.writing < demand.headroom
-        if self._kept >= STEP_BLOCKS_MAX or not is_at_risk:
-            return
-        own = blocks()
-        if self._layers.plain:  # A sweep or a swap takes the others in time.
-            own = own[-2 * demand.headroom :]
-        if selection := self._selector.select(own[: max(0, self._room(len(own)))]):
-            self._kept += len(selection)
-            self._start(WriteBack(selection, list(reversed(selection))))
+    # -- at a preemption
 
     def keep_preempted(self, needed: Sequence[int], rest: Sequence[int]) -> None:
         """Writes back a preempted request's blocks: all that are ``needed`` together, and as many
@@ -324,7 +305,7 @@ class WriteBacks:
             self._watch(job, in_flight, 0 if job in unsent else step_s)
         if (is_exclusive or selector.has_dirty) and selector.is_due(demand := self.demand):
             self._sweep(demand)
-        self._waiting, self._kept = self._none_waiting, 0
+        self._waiting = self._none_waiting
         selector.end_step()
 
     def _sweep(self, demand: Demand, *, is_idle: bool = False) -> bool:

@@ -50,7 +50,7 @@ class InFlightSaves(Generic[Note]):
         self._cancelled: set[int] = set()
         self._limit = sys.maxsize
         self._lack_steps = 0
-        self._is_behind = False
+        self._is_behind = self._was_behind = False
 
     def job(self) -> int:
         """Returns a number that no load or save has had."""
@@ -115,7 +115,11 @@ class InFlightSaves(Generic[Note]):
         elif self._lack_steps and self._is_behind:
             self._limit = max(1, int(self.held_blocks.pool_size * SLOW_SHARE))
             self._cancelled.update(self.held_blocks.jobs_beyond(self._limit, self._write_backs))
-        self._is_behind = False
+        self._was_behind, self._is_behind = self._is_behind, False
+
+    @property
+    def has_backlog(self) -> bool:
+        return self._is_behind or self._was_behind
 
     def end_shortage(self) -> None:
         """Notes that the engine has no request left. It may run no step until the next one."""

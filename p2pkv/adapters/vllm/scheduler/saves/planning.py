@@ -8,8 +8,7 @@ vLLM's ``prefix_cache_retention_interval`` (see ``LayerGroups.window_interval``)
 
 Prompt blocks are saved in the step that computes them. Output blocks are batched, since a put's
 fixed cost equals that of dozens of blocks. They wait until ``RUN_BLOCKS`` of them have accumulated,
-or until the request finishes or is at risk of preemption. The request holds them in the
-meantime.
+or until the request finishes. It holds them in the meantime, and a preemption may lose them.
 
 Under exclusive caching, the store would evict a new full-attention block almost immediately. Its
 save is therefore *deferred* to its write-back, and the request only chooses its home.
@@ -126,14 +125,17 @@ class SavePlanner:
         self._in_flight_saves.begin_step(lacks_blocks=lacks_blocks)
         self._has_room = None
 
-    def _may_save(self) -> bool:
-        """Returns True if saves are below their limits on pinned blocks.
+    def _may_save(self, *, can_wait: bool = True) -> bool:
+        """Returns True if saves are below their limits on pinned blocks. Without a backlog, a save
+        that cannot wait, as of a state or a finished request, may exceed ``saving_share_max``.
 
         ``have_room`` may scan every pinned block, so it is evaluated only once per step.
         """
+        held, saves = self._held_blocks, self._in_flight_saves
         if self._has_room is None:
-            self._has_room = self._held_blocks.have_room
-        return self._has_room and self._in_flight_saves.room > 0
+            self._has_room = held.have_room
+        is_exempt = not (self._has_room or can_wait or saves.has_backlog) and held.pin_under_half
+        return (self._has_room or is_exempt) and saves.room > 0
 
     def finished(self, record: SaveRecord) -> None:
         """Counts the blocks of a request that remain unsaved."""
@@ -264,27 +266,11 @@ class SavePlanner:
         If saves have reached their limit on pinned blocks, the remaining blocks are postponed to a
         later step. They stay valid, since their running request still holds them.
         """
-        endangered = self._endangered(running)
         for record in running:
-            full, is_endangered = record.progress.computed, record in endangered
-            if full > record.saved and (full > record.considered or is_endangered):
-                self._consider(record, tables_of, is_endangered=is_endangered)
+            if record.progress.computed > max(record.saved, record.considered):
+                self._consider(record, tables_of)
 
-    def _endangered(self, running: Sequence[SaveRecord]) -> set[SaveRecord]:
-        """Returns the requests that vLLM would preempt to give each running one its next block.
-
-        It reuses their blocks immediately, so afterwards it is too late to save them.
-        """
-        lacking = len(running) - self._held_blocks.free // self._layers.blocks_per_block
-        endangered: set[SaveRecord] = set()
-        if lacking > 0:
-            order = sorted(running, key=lambda record: record.request.priority)
-            while lacking > 0:
-                endangered.add(record := order.pop())
-                lacking -= max(1, record.progress.computed - record.progress.shared_blocks)
-        return endangered
-
-    def _consider(self, record: SaveRecord, tables_of: TablesOf, *, is_endangered: bool) -> None:
+    def _consider(self, record: SaveRecord, tables_of: TablesOf) -> None:
         """Saves the request's new full blocks, or postpones output blocks to batch them."""
         request, start, limit = record.request, record.saved, self._limit(record)
         if record.origin is None or limit // self._block <= start:
@@ -298,7 +284,6 @@ class SavePlanner:
         is_due = (
             start < request.num_prompt_tokens // self._block
             or full >= min(start + RUN_BLOCKS, last)
-            or is_endangered
             or self._loses_window(record, full)
         )
         if self._windows and full > max(record.considered, record.postponed):
@@ -319,11 +304,11 @@ class SavePlanner:
         record.saved = record.considered = full
         return True
 
-    def _within_room(self, record: SaveRecord, full: int) -> int:
+    def _within_room(self, record: SaveRecord, full: int, *, can_wait: bool = True) -> int:
         """Returns how far, up to block ``full``, the request can be saved within the limit on
         pinned blocks. The rest is recorded as postponed."""
         stop = record.saved
-        if not record.has_gap and self._may_save():
+        if not record.has_gap and self._may_save(can_wait=can_wait):
             stop = min(
                 full, stop + max(1, self._in_flight_saves.room // self._layers.blocks_per_block)
             )
@@ -384,8 +369,8 @@ class SavePlanner:
             for (number, place), block in kept.items():
                 if whole[number][place : place + 1] == [self._held_blocks.null_block]:
                     whole[number][place] = block
-        stop = self._within_room(record, full)
-        if not record.has_gap and self._may_save():
+        stop = self._within_room(record, full, can_wait=False)
+        if not record.has_gap and self._may_save(can_wait=False):
             self._save(record, chain, tables, stop, is_last=stop == full, is_urgent=True)
 
     def _save(
@@ -520,7 +505,7 @@ class SavePlanner:
                 continue
             if unsaved := self._unsaved(record, group, blocks):
                 wanted.append((group, unsaved))
-        if wanted and not self._may_save():
+        if wanted and not self._may_save(can_wait=False):
             self.unsaved[NotSaved.TOO_SLOW] += 1
             return False
         if wanted:
