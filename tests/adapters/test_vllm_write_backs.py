@@ -168,27 +168,6 @@ def test_only_a_blocks_first_write_back_counts_as_a_miss():
     assert engine.write_back([5, 3, 2, 1, 0]).recency.unsaved == {0, 1, 5}
 
 
-def test_the_store_evicts_a_checkpoint_as_a_unit_and_before_the_blocks_that_it_needs():
-    engine = Engine(HYBRID, before=inclusive)
-    engine.request.num_tokens, engine.request.block_hashes = 7 * BLOCK + 1, chain(7)
-    for table in engine.tables:
-        table += [next(engine.unused) for _ in range(3)]
-        engine.pool.touch(engine.pool.blocks[block] for block in table[-3:])
-    engine.step(3 * BLOCK)
-    engine.finish()
-    engine.step()
-    engine.report()
-    [prompt] = engine.toucher.submit.call_args.args[0]()
-    groups, names = {}, [name.hex().encode() for name in chain(7)]
-    order = [
-        (groups.setdefault(span.heads[0].split(b".")[1], len(groups)), at)
-        for span in prompt
-        for at, name in enumerate(names)
-        if name in span.tails
-    ]
-    assert order[order.index((1, 3)) + 1 :] == [(g, at) for g in (0, 1) for at in (4, 5, 6)]
-
-
 @pytest.mark.parametrize("before", [inclusive, for_others])
 def test_new_blocks_are_saved_immediately_if_they_are_not_redundant(before):
     assert Engine(before=before).saved == [0, 1, 2, 3]

@@ -8,16 +8,16 @@ from __future__ import annotations
 
 import sys
 from bisect import bisect_left
-from collections.abc import Collection, Container, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 from functools import partial
-from itertools import filterfalse, islice, pairwise
+from itertools import filterfalse, islice
 from typing import Any
 
 from p2pkv.adapters.blocks.layer_groups import Held, LayerGroup, LayerKind, Presence, picked
 from p2pkv.adapters.blocks.plans import Run
 from p2pkv.adapters.blocks.sequence_keys import SequenceKeys
 from p2pkv.adapters.keys import HASHED
-from p2pkv.adapters.placement.chains import BlockLocations, Chain
+from p2pkv.adapters.placement.chains import BlockLocations
 from p2pkv.adapters.placement.directory import NOWHERE, DirectoryEntry
 from p2pkv.adapters.placement.placer import Placer
 from p2pkv.adapters.placement.search_plan import Search, SearchPlan
@@ -254,13 +254,7 @@ class RequestBlocks:
         return sorted(names)
 
     def to_touch(
-        self,
-        hashes: Sequence[bytes],
-        start: int,
-        own: int,
-        shared: int,
-        how: Touching,
-        checkpoints: Collection[int] = (),
+        self, hashes: Sequence[bytes], start: int, own: int, shared: int, how: Touching
     ) -> Prompts:
         """Builds the recency update for the request's found or saved blocks from ``start`` on.
 
@@ -268,47 +262,28 @@ class RequestBlocks:
         blocks came from the engine's cache. They are updated only if stored on this host, so that
         the node with a popular system prompt is not contacted for every request. All three
         positions are in units of ``LayerGroups.block_tokens``.
-
-        ``checkpoints`` has the token positions of a hybrid model's checkpoints. The store then
-        evicts the last one as a unit, then the blocks back to the one before it, and so on.
         """
-        layers, is_redundant = self._layers, how in (Touching.REDUNDANT, Touching.TAKEN)
-        ends = sorted({end - end % layers.hit_tokens for end in checkpoints})
-        by_group: list[list[list[TouchSpan]]] = []
-        for group in layers.full if is_redundant else layers.groups:
+        prompts, is_redundant = [], how in (Touching.REDUNDANT, Touching.TAKEN)
+        for group in self._layers.full if is_redundant else self._layers.groups:
             chain, known = self._keys.chain(group, hashes), self._locations[group.number]
-            size = layers.name_tokens(group)
-            each = layers.block_tokens // size
+            each = self._layers.block_tokens // self._layers.name_tokens(group)
+            spans: list[TouchSpan] = []
             names: Sequence[int] = range(start * each, len(chain.names))
             if is_redundant:  # Partial blocks are not written back.
-                step = group.block_tokens // size
+                step = group.block_tokens // self._layers.name_tokens(group)
                 names = names[step - 1 :: step]
             # Only saved windows count; most found ones were unused.
             elif group.kind is not LayerKind.FULL:
                 names = sorted(at for at in list(known.saved) if at < len(chain.names))
-            cuts = pairwise([0, *(bisect_left(names, end // size) for end in ends), len(names)])
-            spans = partial(self._touch_spans, chain, known, own * each, shared * each, how)
-            by_group.append([list(spans(names[low:high])) for low, high in cuts])
-        if not ends:
-            return [whole for (whole,) in by_group]
-        return [[span for parts in zip(*by_group, strict=True) for part in parts for span in part]]
-
-    def _touch_spans(
-        self,
-        chain: Chain,
-        known: BlockLocations,
-        own: int,
-        shared: int,
-        how: Touching,
-        names: Sequence[int],
-    ) -> Iterator[TouchSpan]:
-        for part, home in self._placer.spans(chain, known, known.with_home(names)):
-            was_own = part[-1] < own and part[0] not in known.saved
-            if was_own and not self.are_local(chain.keys(part[0], part[0] + 1, home))[0]:
-                continue
-            cut, first = bisect_left(part, shared), chain.first(part[0])
-            for some, kind in ((part[:cut], Touching.SHARED), (part[cut:], how)):
-                yield from spans_of(chain.shards, first, picked(chain.names, some), home, kind)
+            for part, home in self._placer.spans(chain, known, known.with_home(names)):
+                was_own = part[-1] < own * each and part[0] not in known.saved
+                if was_own and not self.are_local(chain.keys(part[0], part[0] + 1, home))[0]:
+                    continue
+                cut, first = bisect_left(part, shared * each), chain.first(part[0])
+                for some, kind in ((part[:cut], Touching.SHARED), (part[cut:], how)):
+                    spans += spans_of(chain.shards, first, picked(chain.names, some), home, kind)
+            prompts.append(spans)
+        return prompts
 
     def checkpoint_spans(self, hashes: Sequence[bytes], ends: Iterable[int]) -> list[TouchSpan]:
         """Builds the recency update for the stored windows, states and partial blocks that hits at

@@ -182,13 +182,7 @@ class InclusiveCaching(Caching):
         )
         shared = stop if progress.is_for_others else record.foreign_prefix
         own = 0 if how is Touching.TAKEN else progress.shared_blocks
-        is_ordered = how is Touching.USED and not self._layers.plain
-        ends = (
-            [*self._planner.window_ends(record.saves), record.saves.last_state]
-            if is_ordered
-            else ()
-        )
-        describe = partial(blocks.to_touch, hashes, start, own, shared, how, ends)
+        describe = partial(blocks.to_touch, hashes, start, own, shared, how)
         return partial(self._toucher.submit, describe)
 
     def saves_ended(self, failed: Collection[int], requests: Iterable[str]) -> None:

@@ -1,4 +1,4 @@
-"""Lets a load go into blocks that still await their write-back (a *swap*). Does no I/O.
+"""Lets a load go into blocks that still await their write-back (a *swap*).
 
 Otherwise a whole prompt's worth of blocks is written back before the load begins, and the load's
 values become redundant only when its request runs. A full node evicts useful blocks for that peak.
