@@ -580,7 +580,7 @@ def test_a_swap_saves_each_slice_before_it_loads_it_and_then_gives_its_values_up
     assert worker.settle(FOREVER_S)
     assert list(store.values.values())[5:] == [b"former %d" % block for block in range(5)]
     assert set(memory.blocks.values()) == {b"newcomer"}
-    assert marked == [([0], 6), ([1, 2], 8)]
+    assert marked == [([0], 6), ([1, 2], 8), ([3, 4], 10)]
     assert worker.take_finished() == {"r": []}
     done = worker.take_saved()
     assert (done.counts, done.failed) == ({2: 1}, set())

@@ -38,7 +38,6 @@ def run_swap(
                 began = time.perf_counter()
                 loaded += load_slice(part)
                 seconds += time.perf_counter() - began
-            # The scheduler marks the last slice with the rest, when the request begins to run.
-            if swap.is_redundant and loaded == places.stop < total:
+            if swap.is_redundant and loaded == places.stop:
                 saver.mark_redundant(write_back, load.runs_with(blocks))
     return loaded, seconds

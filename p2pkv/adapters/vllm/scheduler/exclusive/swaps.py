@@ -20,7 +20,7 @@ from p2pkv.adapters.vllm.scheduler.exclusive.selection import Selection, WriteBa
 from p2pkv.adapters.vllm.scheduler.exclusive.write_backs import WriteBacks
 from p2pkv.adapters.vllm.scheduler.tracking import VllmRequest
 
-SLICE_SHARE = 0.03
+SLICE_SHARE = 0.02
 """A slice has at most this fraction of vLLM's blocks. A shorter load is not worth a swap."""
 
 CacheBlocks = Callable[[VllmRequest, int], None]
