@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import random
 from typing import Any
+from unittest import mock
 
 import pytest
 from hypothesis import given
@@ -163,6 +164,14 @@ def test_a_request_waits_only_for_a_window_that_it_can_use(tokens: int, waits: b
     assert bench.admit(request(26))
     other = request(tokens, request_id="other")
     assert (bench.scheduling.matched(other, 0, 0) is None) == waits
+
+
+def test_the_engines_own_window_completes_a_stored_one_after_an_early_lookup() -> None:
+    bench, asking = Bench(WINDOWED), request(26)
+    bench.fill(chain(6), 20)
+    del bench.store.values[keys_of_hit(bench.keys, chain(6), 20)[-2]]  # The window's first block.
+    bench.scheduling.queued(asking, lookups=bench.scheduling.arriving(asking, 0, 0))
+    assert bench.scheduling.matched(asking, 16, 0) == 4
 
 
 def test_hits_keep_vllms_alignment_when_a_scratch_group_is_omitted() -> None:
@@ -365,3 +374,17 @@ def test_only_parts_change_the_fingerprint_of_whole_blocks() -> None:
     whole, *divided = (fingerprints.across_ranks(FINGERPRINT, [each, each]) for each in facts)
     assert whole == FINGERPRINT
     assert len({each.digest() for each in (whole, *divided)}) == 3
+
+
+def test_a_hit_that_another_connector_has_answered_first_is_not_reported_as_slower() -> None:
+    bench, asking = Bench(WINDOWED), request(26)
+    bench.fill(chain(6), 20)
+    counter = bench.scheduling._context.accounts._counter = mock.Mock()
+    assert bench.scheduling.matched(asking, 0, 0) == 20
+    bench.scheduling.allocated(asking, bench.tables(16), 0)
+    bench.scheduling.loads_ended(["r"])
+    asking.num_computed_tokens = 16
+    bench.step(asking, 10)
+    _, cached, computed, *_ = counter.count.call_args.args
+    assert (cached["other"], computed["unknown"]) == (16, 4)
+    assert "slower" not in computed

@@ -28,6 +28,10 @@ class Admissions:
         self._answers = defaultdict(list)
         self._computing = defaultdict(dict)
         """By engine and request, the blocks beyond its hit, and the time of its answer."""
+        self._own_saves = defaultdict(set)
+        """By engine and request. A request's last save is planned a step after its answer."""
+        for engine, save in (each for each in records if isinstance(each[1], Save)):
+            self._own_saves[engine, save.request] |= save.blocks
         self._reasons = Reasons(self._layout, self.failures)
         self._elsewhere = {r.at: r.gpu for _, r in records if isinstance(r, Elsewhere)}
         for engine, record in sorted(records, key=lambda item: item[1].at):
@@ -40,7 +44,7 @@ class Admissions:
                 case Answer():
                     self._answers[engine].append(record)
                     self._computing[engine][record.name][1] = record.at
-                    self._check_shared(record)
+                    self._check_shared(engine, record)
                     self._reasons.answered(engine, record)
                 case Account():
                     self._reasons.check(engine, record)
@@ -54,10 +58,13 @@ class Admissions:
                     self._reasons.admitted(record)
                     self._check(engine, record)
 
-    def _check_shared(self, answer):
+    def _check_shared(self, engine, answer):
         """A prefix in constant use is never evicted, so no write-back would ever save it."""
         names = self._layout.names(answer.prompt, 0)[: answer.shared]
-        if lacking := {at for at, name in enumerate(names) if not self._saves[0, name]}:
+        own = self._own_saves[engine, answer.name]
+        if lacking := {
+            at for at, n in enumerate(names) if not (self._saves[0, n] or (0, n) in own)
+        }:
             self.failures.append(
                 f"turn {answer.name} has shared blocks {directory.spans(lacking)} with a running "
                 "request, and they were never saved"

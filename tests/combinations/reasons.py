@@ -37,6 +37,7 @@ class Reasons:
 
     def admitted(self, admission):
         self._admissions[admission.name].append(admission)
+        self._causes.pop(admission.name, None)  # A decode engine admits the same turn again.
 
     def caused(self, admission, cause):
         self._causes.setdefault(admission.name, cause)

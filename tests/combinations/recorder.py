@@ -155,7 +155,7 @@ class Recorder:
         self._accounts.clear()
         for save in *plan.saves, *(load.swap.write_back for load in plan.loads if load.swap):
             blocks = {(r.first_shard // SHARDS_MAX, name) for r in save.runs for name in r.hashes}
-            self._saves[save.job] = Save(time.monotonic(), blocks, save.is_write_back)
+            self._saves[save.job] = Save(time.monotonic(), blocks, save.is_write_back, save.request)
             self.records.append(self._saves[save.job])
         running = [self._scheduler.requests[name] for name in step.num_scheduled_tokens]
         if 4 * sum(len(save.blocks) for save in self._saves.values()) >= self._layout.blocks:

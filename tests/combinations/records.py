@@ -94,6 +94,7 @@ class Save:
     at: float
     blocks: set
     is_write_back: bool
+    request: str
     reported_at: float = math.inf
     """The scheduler has learned of its end at this time."""
 

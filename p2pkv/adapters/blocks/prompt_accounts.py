@@ -69,6 +69,8 @@ class PromptAccounts:
             self._moving_left = MOVING_REQUESTS
         computed, start = dict[MissReason, int](), cached
         for reason, end in self._reasons(hashes, attempt, cached, prompt, in_gpu):
+            if reason is MissReason.SLOWER and cached > own and not attempt.loaded:
+                reason = MissReason.UNKNOWN  # The engine has preferred another connector's hit.
             if (end := min(end, prompt)) > start:
                 computed[reason], start = computed.get(reason, 0) + end - start, end
         seconds = (

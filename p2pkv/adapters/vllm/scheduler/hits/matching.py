@@ -109,6 +109,8 @@ class Matcher:
             and now >= at
         ):
             lookups.last = None
+        if (last := self._lookups.last(lookups)) and self._own_window_may_help(last, own):
+            lookups.last = None
         found = self._lookups.at_turn(
             lookups, self._make_query(record, chain, own), now, free_tokens
         )
@@ -128,6 +130,16 @@ class Matcher:
         worth = more if self._promised(request) else self._worth(found, own, more, now)
         record.declined = NotLoaded.SLOWER, blocks(more) - blocks(worth)
         return worth
+
+    def _own_window_may_help(self, found: Found, own: int) -> bool:
+        """Returns True if a lookup did not know of the engine's ``own`` hit, whose windows may
+        complete one that the store has only in part."""
+        hit = max(own, found.tokens)
+        return (
+            found.question.own_tokens < own
+            and hit < found.full_prefix
+            and bool(self._layers.windows)
+        )
 
     def _is_next_being_saved(self, chain: Sequence[bytes], tokens: int) -> bool:
         """Returns True if this engine is saving the block after ``tokens``. vLLM cannot use that
