@@ -82,6 +82,7 @@ class Clock:
 class Engine(plain_engine.Engine):
     def __init__(self, model, settings, tenant, transfer):
         self._entries, self._delays = record_entries(), AdmissionDelays()
+        self._sent_swaps = set()
         super().__init__(model, settings, settings.layout.blocks, tenant, transfer)
         scheduler, self._clock = self._scheduler, Clock()
         self._ours = self._transfers.scheduler._scheduler
@@ -166,11 +167,15 @@ class Engine(plain_engine.Engine):
     def _checked(self, step):
         counts, now = self._counts, time.monotonic()
         counts.update(steps=1, preemptions=len(step.preempted_req_ids or ()))
-        self._sent_saves.update(save.job for save in plan_of(step.kv_connector_metadata).saves)
-        self._sent_saves.intersection_update(self._ours._context.held_blocks.jobs)
+        plan = plan_of(step.kv_connector_metadata)
+        self._sent_saves.update(save.job for save in plan.saves)
+        self._sent_swaps.update(load.swap.write_back.job for load in plan.loads if load.swap)
+        for sent in self._sent_saves, self._sent_swaps:
+            sent.intersection_update(self._ours._context.held_blocks.jobs)
         is_delayed, self._delays.count = self._delays.count > 0, 0
         # A write-back may be queued behind its request's last save.
         writes_back = self._ours._saves.in_flight.write_back_blocks and self._sent_saves
+        writes_back = writes_back or self._sent_swaps  # A swap pins no block.
         counts["delays"] += is_delayed
         counts["endless_delays"] += is_delayed and not (writes_back or self._scheduler.running)
         if step.total_num_scheduled_tokens or self._transfers.are_awaited:
