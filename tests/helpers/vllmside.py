@@ -156,7 +156,6 @@ class Store:
         timeout: float,
         stream: Any,
         size: int,
-        keys_of_one: Sequence[bytes],
     ) -> list[Any]:
         assert write_once
         assert size == sum(map(len, rows))

@@ -385,7 +385,6 @@ class Cache:
         ttl: float | None = None,
         skip_present: bool = False,
         size: int | None = None,
-        keys_of_one: Sequence[Key] = (),
         **options: Any,
     ) -> list[Any]:
         """Stores values, each given as one buffer or as several.
@@ -398,8 +397,7 @@ class Cache:
         ``options`` are the same as for ``Client.put_from``. By default, ``cost`` is estimated from
         the engine's prefill speed, if that is known. A ``timeout`` can only shorten the cache's own
         timeout for the put (see ``patience``). ``size`` is the total bytes of all values, if the
-        caller knows it. If all blocks have the same ranks, ``keys_of_one`` of them count the tokens
-        faster.
+        caller knows it.
         """
         _check_pairs("values", values, keys)
         size = sum(map(size_of, values)) if size is None else size
@@ -416,7 +414,7 @@ class Cache:
                 _of(keys, i), _of(values, i), ttl=ttl, timeout=timeout, **options
             ),
         )
-        self._note_stored(keys, outcomes, ttl, keys_of_one)
+        self._note_stored(keys, outcomes, ttl)
         return outcomes
 
     def _cost_of(self, keys: Sequence[Key], size: int, given: float | None) -> float | None:
@@ -574,19 +572,12 @@ class Cache:
 
     # -- diagnostics
 
-    def _note_stored(
-        self,
-        keys: Sequence[Key],
-        outcomes: Sequence[Any],
-        ttl: float | None,
-        sample: Sequence[Key] = (),
-    ) -> None:
+    def _note_stored(self, keys: Sequence[Key], outcomes: Sequence[Any], ttl: float | None) -> None:
         """Adds the outcomes of puts to the metrics, and to the history for ``why_miss``."""
         self._misses.stored(keys, outcomes, 0 if ttl is None else _ns(ttl))
         kinds = list(map(type, outcomes))
         failed = sum(kinds.count(kind) for kind in set(kinds) if issubclass(kind, P2PKVError))
-        saved = len(keys) - failed - outcomes.count(0)
-        self.usage.count(sample or keys, saved=saved, dropped=failed)
+        self.usage.count(keys, saved=len(keys) - failed - outcomes.count(0), dropped=failed)
 
     def _dropped(self, keys: Sequence[Key], why: str) -> None:
         self.usage.count(keys, dropped=len(keys))

@@ -345,7 +345,6 @@ class Saver:
                 values,
                 ttl=self._options.ttl_s,
                 size=len(batch.blocks) * batch.pages.block_bytes,
-                keys_of_one=batch.keys[: batch.pages.shards],
                 write_once=True,
                 cost=cost_s and cost_s / batch.pages.shards,
                 stream=stream,
