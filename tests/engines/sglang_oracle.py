@@ -295,7 +295,7 @@ class Oracle:
         precede(ConnectorWorker, "start_saves", start)
         precede(Loader, "_load", load)
         precede(Saver, "_put", lambda _: self._delay())
-        precede(Loader, "_report", lambda given: self._load_ends(*given[1:3]))
+        precede(Loader, "_report", lambda given: self._load_ends(given[1].transfer, given[2]))
         precede(Saver, "_save_ended", lambda given: self._save_ends(given[1].transfer, given[2]))
 
     def _delay(self, scale: float = 1.0) -> None:
