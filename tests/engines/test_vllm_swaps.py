@@ -49,10 +49,18 @@ def settle(engine, right):
     assert state(engine) == "exclusive"
 
 
+def never_back_off(llm):
+    """On a loaded machine, any write-back may take long enough for a backoff."""
+    from p2pkv.adapters.vllm.scheduler.exclusive import write_backs
+
+    write_backs.is_slow = lambda elapsed_s, prefill_s: False
+
+
 @pytest.fixture
 def engine(etcd, old, right, request):  # noqa: F811
     arguments = ENGINE | getattr(request, "param", {})
     with tight_store(etcd) as cluster, Engine(old, connector(cluster), **arguments) as engine:
+        engine.do(never_back_off)
         settle(engine, right)
         yield engine
         assert engine.do(held_blocks) == 0
