@@ -6,13 +6,11 @@ from p2pkv.adapters.blocks.computed_blocks import EVERY
 
 NEW = {"never_seen", "unknown"}
 GONE = {"evicted", "unknown"}
-BEFORE_GAP = {"no_checkpoint", "not_saved", *GONE}
-"""If the prompt was once computed beyond such a checkpoint, the connector explains that gap."""
 REASONS = {
     "evicted between lookup and load": {"load_failed"},
     "evicted between recall and load": GONE,
-    "only the GPU has the checkpoint": BEFORE_GAP,
-    "only the other engine has a checkpoint": BEFORE_GAP,
+    "only the GPU has the checkpoint": {"no_checkpoint", *GONE},
+    "only the other engine has a checkpoint": {"no_checkpoint", *GONE},
     "no checkpoint is searched for a few blocks in the GPU": {"no_checkpoint", "unknown"},
     "a running request has blocks that vLLM cannot use": {"no_checkpoint", *GONE},
     "a short tail is not in local memory": {"not_searched", "unknown"},

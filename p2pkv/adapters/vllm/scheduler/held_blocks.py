@@ -84,6 +84,7 @@ class HeldBlocks:
 
     @property
     def pin_under_half(self) -> bool:
+        """Returns True if at most half of the pool is held only by saves."""
         return next(self.jobs_beyond(self.pool_size // 2), None) is None
 
     def __contains__(self, block: int) -> bool:

@@ -63,7 +63,7 @@ class Caching:
         return False
 
     def allocating(self, record: CachingRecord, blocks: int) -> None:
-        """Notes that vLLM is about to take free blocks for the request that need not wait."""
+        """Notes that vLLM has admitted a request, and is about to allocate its blocks."""
 
     def with_swap(self, record: CachingRecord, load: Transfer) -> Transfer:
         """Returns a request's load as it goes to the workers."""

@@ -385,8 +385,8 @@ class WriteBackSelector:
         return selection
 
     def take_for_swap(self, count: int, demand: Demand) -> Selection:
-        """Makes vLLM's next allocation of ``count`` blocks leave the margin that others need.
-        Returns those of its blocks that must be written back."""
+        """Makes vLLM's next allocation of ``count`` blocks take those after the cursor, so that
+        the margin remains for running requests. Returns the ones that must be written back."""
         surplus = max(0, self._margin(demand.reused) - demand.margin)
         taken = list(self._after_cursor(count - surplus))
         patches.move_free_blocks(self._pool, taken, None)
