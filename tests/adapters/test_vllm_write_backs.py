@@ -628,6 +628,20 @@ def test_a_recall_is_answered_once_its_blocks_are_written_back(is_running):
     assert (engine.saved, engine.answers) == ([], [Outcome.WRITTEN])
 
 
+def test_a_recall_waits_for_the_swap_that_is_writing_its_blocks():
+    engine = HolderEngine()
+    engine.finish()
+    engine.scheduler.caching._swaps._leaving["other"] = frozenset(engine.request.block_hashes[2:])
+    engine.reuse(2)
+    engine.reuse(3)
+    engine.recall(start=2)
+    engine.step()
+    assert not engine.answers
+    engine.scheduler.loads_ended(["other"])
+    engine.step()
+    assert len(engine.answers) == 1
+
+
 @pytest.mark.parametrize(("before", "counted"), [(lambda engine: None, [64]), (inclusive, [])])
 def test_a_failed_recall_counts_against_the_holder_only_if_it_has_withheld_blocks(before, counted):
     engine = HolderEngine(before=before)

@@ -3,7 +3,9 @@
 The prompts are long, and together they nearly fill cache and store.
 """
 
+import os
 import random
+import signal
 from unittest import mock
 
 import pytest
@@ -122,6 +124,40 @@ def test_a_swap_whose_load_fails_still_writes_all_blocks_back(engine, right):
     assert 0 < seen["load_failed_blocks"] < PROMPT_BLOCKS
     assert not seen["save_failed_blocks"] + seen["late_dropped_blocks"]
     assert state(engine) == "exclusive"
+
+
+def stall_the_node_after_a_slice(llm, pid):
+    from p2pkv.adapters.worker.loads import Loader
+
+    load, slices = Loader._load_part, []
+
+    def load_and_stall(loader, part, queued):
+        slices.append(loaded := load(loader, part, queued))
+        os.kill(pid, signal.SIGSTOP)
+        return loaded
+
+    with mock.patch.object(Loader, "_load_part", load_and_stall):
+        answers = serve(llm, LONG[:1]).answers
+    assert len(slices) > 1
+    return answers
+
+
+def test_a_node_that_stalls_during_a_swap_hangs_no_request(etcd, old, right):  # noqa: F811
+    hasty = {"lookup_timeout_s": 1, "transfer_timeout_s": 2, "compute_bytes_per_s": 0}
+    with (
+        tight_store(etcd) as cluster,
+        Engine(old, connector(cluster, cache=hasty), **ENGINE) as engine,
+    ):
+        engine.do(never_back_off)
+        settle(engine, right)
+        try:
+            answers = engine.do(stall_the_node_after_a_slice, cluster["n0"].pid)
+        finally:
+            cluster["n0"].resume()
+        assert differences(answers, right[:1], 0.01) == []
+        assert engine.do(counters)["save_failed_blocks"] > 0
+        assert engine.do(held_blocks) == 0
+        hits(engine, right)
 
 
 def test_requests_that_need_a_swaps_blocks_wait_for_it(engine, right):

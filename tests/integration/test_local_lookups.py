@@ -25,6 +25,7 @@ from p2pkv.adapters.blocks.tally import Tally
 from p2pkv.adapters.cache import Cache, CacheConfig
 from p2pkv.adapters.exclusive.policy import StoreState
 from p2pkv.adapters.keys import ENTRY_PREFIX, BlockKeys
+from p2pkv.adapters.nodes.node_choice import NodeChoice
 from p2pkv.adapters.placement.placer import Placer
 from p2pkv.adapters.placement.remote_search import EMPTY_SEARCHES, SHORT_TOKENS
 from p2pkv.adapters.sglang.counters import SGLangCounters
@@ -211,6 +212,16 @@ def test_searches_resume_once_a_sampled_one_has_found_a_tail(engine):
     a.learn_that_searches_are_empty()
     hits = [a.hit(names)[0] for names in prompts]
     assert hits == [0] * (EMPTY_SEARCHES - 1) + [2] * (EMPTY_SEARCHES + 1)
+
+
+@pytest.mark.parametrize("model", MODELS)
+def test_a_tail_that_the_engine_has_saved_on_another_host_is_always_searched(engine, model):
+    a, (other,), names = engine("a", model), engine("b").cache.host.nodes, prompt(RUN + 2)
+    a.save(names[:RUN])
+    with mock.patch.object(NodeChoice, "node_for", return_value=other):
+        a.save(names)
+    assert any(a.hit(prompt(1)) == (0, True) for _ in range(2 * EMPTY_SEARCHES))
+    assert a.hit(names) == (RUN + 2, False)
 
 
 @pytest.mark.parametrize("model", MODELS)

@@ -140,6 +140,11 @@ class Found:
             )
         return self._are_local[1]
 
+    def is_in_local_memory(self, start: int, end: int) -> bool:
+        """Returns True if there are tokens ``start:end``, and loading them needs no disk and no
+        other host."""
+        return start < end <= self.disk.memory_prefix and all(self.local_blocks(start, end))
+
     def measure(self, there: Presence) -> None:
         """Works out the lengths of the hit from the blocks that are there."""
         query = self.question

@@ -80,8 +80,7 @@ class Lookups:
 
     def accounts(self, layers: LayerGroups) -> PromptAccounts:
         """Returns a new record of where the prompt tokens of requests came from."""
-        counter = PromptCounter(self._cache.usage)
-        return PromptAccounts(layers, counter, lambda: self._placer.toucher.is_full)
+        return PromptAccounts(layers, PromptCounter(self._cache.usage), self._placer.toucher)
 
     def end_step(self) -> None:
         self._wait_left_s, self._deferred_tokens, self._of_step = self._wait_s, 0, set()
@@ -274,7 +273,8 @@ class Lookups:
         tokens = found.local_tokens = query.longest_hit(there)
         loads = tokens > query.own_tokens
         last = query.hashes[tokens // layers.hash_tokens - 1] if loads else b""
-        found.is_local = self._placer.skips_search(plans, query.tokens_max - tokens, last)
+        tail = query.hashes[tokens // layers.hash_tokens : query.tokens_max // layers.hash_tokens]
+        found.is_local = self._placer.skips_search(plans, query.tokens_max - tokens, last, tail)
         if found.is_local:
             self._conclude(found, there, set())
         return found.is_local

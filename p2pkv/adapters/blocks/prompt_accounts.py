@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
+from typing import Protocol
 
 from p2pkv.adapters.blocks.computed_blocks import ComputedBlocks, RecentNames
 from p2pkv.adapters.blocks.hits import Found
@@ -35,13 +36,16 @@ class HitAttempt:
     load_ns: int = 0
 
 
-class PromptAccounts:
-    """``is_full`` returns True if the store evicts values."""
+class LocalNodes(Protocol):
+    @property
+    def is_full(self) -> bool: ...
+    @property
+    def has_disk(self) -> bool: ...
 
-    def __init__(
-        self, layers: LayerGroups, counter: PromptCounter, is_full: Callable[[], bool]
-    ) -> None:
-        self._layers, self._counter, self._is_full = layers, counter, is_full
+
+class PromptAccounts:
+    def __init__(self, layers: LayerGroups, counter: PromptCounter, nodes: LocalNodes) -> None:
+        self._layers, self._counter, self._nodes = layers, counter, nodes
         self.history = ComputedBlocks()
         self._hit_ends = RecentNames()
         self._moving_left = 0
@@ -152,7 +156,7 @@ class PromptAccounts:
             return MissReason.RECALL_FAILED
         if found.is_announced or found.is_being_saved or self.history.unsaved.among(names):
             return MissReason.NOT_SAVED
-        if found.has_unsearched_tail and self._moving_left > 0:
+        if found.has_unsearched_tail and (self._moving_left > 0 or self._nodes.has_disk):
             return MissReason.NOT_SEARCHED
         # Without a recall, the holder may or may not have it.
         return MissReason.UNKNOWN if found.holder and not outcome else MissReason.EVICTED
@@ -168,7 +172,7 @@ class PromptAccounts:
         last = hashes[: hit // self._layers.hash_tokens][-1:]
         is_shared = bool(self._hit_ends.among(last))
         self._hit_ends.add(last)
-        return not self._is_full() or (found.blocks.seen_tokens >= hit > 0 and not is_shared)
+        return not self._nodes.is_full or (found.blocks.seen_tokens >= hit > 0 and not is_shared)
 
 
 def _sources(attempt: HitAttempt, own: int, cached: int) -> dict[TokenSource, int]:

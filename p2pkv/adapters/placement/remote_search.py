@@ -3,7 +3,8 @@
 Nearly every prompt ends in tokens that nobody has computed, its *tail*. Searching other hosts for
 them takes a thread and several messages, and often delays the request by a step. Behind a sticky
 router, that search finds nothing. So it is skipped for a short tail, for as long as a sample of
-such searches keeps finding nothing.
+such searches keeps finding nothing. It is never skipped for blocks that this engine has saved on
+another host.
 """
 
 from __future__ import annotations
@@ -30,7 +31,8 @@ class RemoteSearchPolicy:
     def __init__(self, *, may_skip: bool) -> None:
         self._short = SHORT_TOKENS if may_skip else 0
         self._searches_left, self._skipped = EMPTY_SEARCHES, 0
-        self._saved: OrderedDict[bytes, None] = OrderedDict()
+        self._saved: OrderedDict[bytes, bool] = OrderedDict()
+        """For each name of ``note_saved``, whether its block went to another host."""
 
     def skips(self, tail_tokens: int) -> bool:
         """Returns True if a lookup that lacks this many tokens needs no search."""
@@ -50,11 +52,14 @@ class RemoteSearchPolicy:
             after_find = EMPTY_SEARCHES_AFTER_MOVE if is_foreign else EMPTY_SEARCHES
             self._searches_left = max(self._searches_left - 1, after_find if has_found else 0)
 
-    def note_saved(self, names: Iterable[bytes]) -> None:
-        """Records blocks that this engine saves, and at which a later hit is likely to end."""
-        self._saved.update(dict.fromkeys(names))
+    def note_saved(self, names: Iterable[bytes], *, is_remote: bool = False) -> None:
+        """Records blocks that this engine saves, and at which a local hit is likely to end."""
+        self._saved.update(dict.fromkeys(names, is_remote))
         while len(self._saved) > REMEMBERED_MAX:
             self._saved.popitem(last=False)
 
     def has_saved(self, name: bytes) -> bool:
         return name in self._saved
+
+    def has_saved_remotely(self, names: Iterable[bytes]) -> bool:
+        return any(map(self._saved.get, names))

@@ -156,8 +156,7 @@ class ExclusiveCaching(InclusiveCaching):
     def _load_started(self, record: CachingRecord, found: Found, start: int, end: int) -> None:
         """Write-backs may wait for a load only if it reads local memory, since it then is quick,
         and makes room in their node."""
-        is_in_memory = end <= found.disk.memory_prefix
-        if self._may_be_redundant(record) and is_in_memory and all(found.local_blocks(start, end)):
+        if self._may_be_redundant(record) and found.is_in_local_memory(start, end):
             blocks = self._layers.blocks(end - start) * self._layers.blocks_per_block
             self.write_backs.load_started(record.request.request_id, blocks)
 

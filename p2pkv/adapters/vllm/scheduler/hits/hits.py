@@ -91,16 +91,11 @@ class StoreHits:
         has saved it in local memory and no other load reads it. Otherwise returns 0."""
         progress, found = record.progress, record.found
         start, end = progress.own_tokens, progress.hit_tokens
-        if not (found and start < end <= found.disk.memory_prefix):
+        if not (found and found.is_in_local_memory(start, end)):
             return 0
-        is_shared = found.blocks.foreign_tokens(start) or self.loads.has_any_from(
-            progress.request, start
-        )
-        return (
-            0
-            if is_shared or not all(found.local_blocks(start, end))
-            else self._layers.blocks(end - start)
-        )
+        if found.blocks.foreign_tokens(start) or self.loads.has_any_from(progress.request, start):
+            return 0
+        return self._layers.blocks(end - start)
 
     def allocated(
         self, record: HitRecord, tables: Tables, tokens: int, now: int, *, is_swap: bool = False
