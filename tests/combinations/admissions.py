@@ -55,7 +55,8 @@ class Admissions:
                     self._computing[engine].setdefault(record.name, [set(), math.inf])[0].update(
                         new
                     )
-                    self._reasons.admitted(record)
+                    is_saving = any(self._is_new(engine, record, (0, name)) for name in new[:1])
+                    self._reasons.admitted(record, is_saving)
                     self._check(engine, record)
 
     def _check_shared(self, engine, answer):

@@ -31,9 +31,11 @@ class Reasons:
     def __init__(self, layout, failures):
         self._layout, self._failures = layout, failures
         self._admissions, self._causes = defaultdict(list), {}
-        self._computed = defaultdict(set)
+        self._computed, self._races = defaultdict(set), {}
 
-    def admitted(self, admission):
+    def admitted(self, admission, is_saving):
+        """``is_saving`` says that the block after its hit was still being saved at its lookup."""
+        self._races[admission.name] = {"not_saved"} if is_saving else set()
         self._admissions[admission.name].append(admission)
         self._causes.pop(admission.name, None)  # A decode engine admits the same turn again.
 
@@ -50,10 +52,11 @@ class Reasons:
         names = self._layout.names(last.text[:-1], 0)
         total = cached + sum(account.computed.values())
         known = self._layout.block_tokens * sum(name in self._computed[engine] for name in names)
+        fitting = REASONS.get(cause, {reason}) | self._races[account.name]
         wrong = {
             "has other sums": (cached, total) != (last.hit, len(last.text)),
             "has another own hit": account.cached["own"] != min(account.own, cached),
-            f"has missed since {cause}": reason not in REASONS.get(cause, {reason}),
+            f"has missed since {cause}": reason not in fitting,
             f"has had {known} tokens computed here": reason == "never_seen"
             and known > cached + (EVERY + 1) * self._layout.block_tokens,
             "has no failed load": reason == "load_failed" and not last.expected,
