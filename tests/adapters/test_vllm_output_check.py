@@ -5,6 +5,8 @@ import pytest
 pytest.importorskip("torch")
 
 import torch
+from fakecuda import FakeCuda
+from fakecuda.torch_shim import FakeTorchGpu
 
 from p2pkv.adapters.vllm.worker.output_check import OutputCheck
 
@@ -32,3 +34,16 @@ def test_a_flag_lasts_until_its_block_is_computed_or_loaded_again(bad):
     assert flagged() == [[4], [8]]
     output.clear([4, 8])
     assert flagged() == [[], []]
+
+
+def test_a_load_clears_flags_on_a_gpu_without_waiting_for_queued_steps():
+    with FakeTorchGpu(FakeCuda()).installed() as shim:
+        output = OutputCheck()
+        output.add("full", BLOCKS, 4, shim.device)
+        ((flags, _),) = output._groups.values()
+        shim.contents(flags).fill_(1)
+        output.clear([4, 8])
+        assert shim.contents(flags).all()
+        shim.gpu.drain()
+        assert [b for b in range(BLOCKS) if not shim.contents(flags)[1 + b]] == [4, 8]
+        assert shim.gpu.faults == []

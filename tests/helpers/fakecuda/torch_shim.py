@@ -137,6 +137,7 @@ class FakeTorchGpu:
         with (
             mock.patch.multiple(torch.cuda, **of_cuda),
             mock.patch.multiple(torch, **makers),
+            mock.patch.object(torch.Tensor, "to", self._also_to_gpu(torch.Tensor.to)),
             cuda.using(self.gpu),
         ):
             try:
@@ -223,6 +224,20 @@ class FakeTorchGpu:
             raise DeviceError("the mock wraps only bytes, on their own GPU")
         return self.tensor_at(interface["data"][0], *interface["shape"])
 
+    def _also_to_gpu(self, original: Any) -> Any:
+        """Extends ``Tensor.to`` by copies from pinned memory to the GPU."""
+
+        def to(tensor: Any, *arguments: Any, **options: Any) -> Any:
+            if tensor.is_cuda or not any(each is self.device for each in arguments):
+                return original(tensor, *arguments, **options)
+            made = torch.empty(tensor.shape, dtype=tensor.dtype, device=self.device)
+            self._copy(made, tensor, **options)
+            # torch keeps pinned memory until the copies from it are done.
+            self.gpu.put_on(self._current.stream.cuda_stream, lambda: tensor)
+            return made
+
+        return to
+
     def _empty_strided(self, original: Any, shape: Any, strides: Any, **options: Any) -> Any:
         """On the GPU, the strides must leave no gaps."""
         if str(options.get("device")) != str(self.device):
@@ -262,6 +277,9 @@ class FakeTorchGpu:
             return self.contents(args[0]).tolist()
         if name == "copy_":
             self._copy(*args, **kwargs)
+        elif name == "index_fill_" and args[1] == 0:
+            target, _, index, value = self.contents(args)
+            self._launch(torch.Tensor.__setitem__, args[0].data_ptr(), (target, index, value), {})
         elif name in _KERNELS:
             is_sorted = name in _INDEXED_WRITES and torch.are_deterministic_algorithms_enabled()
             if is_sorted and not args[0].is_contiguous():
