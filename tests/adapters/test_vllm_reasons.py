@@ -3,14 +3,18 @@
 import re
 from pathlib import Path
 from types import SimpleNamespace
+from unittest import mock
 
 import pytest
 from test_vllm_busy_scheduler import Engine, prompt
+from test_vllm_write_backs import HYBRID
 from untimed import FOREVER_S
 from vllmside import BLOCK, FINGERPRINT, Memory, Pool, Store, chain, runs_of, scheduling_of
 
+from p2pkv.adapters.blocks.hits import Found
 from p2pkv.adapters.blocks.lookups import Lookups
 from p2pkv.adapters.blocks.plans import StepPlan, Transfer
+from p2pkv.adapters.blocks.prompt_accounts import HitAttempt, PromptAccounts
 from p2pkv.adapters.blocks.tally import Tally
 from p2pkv.adapters.keys import BlockKeys
 from p2pkv.adapters.reasons import NotLoaded, NotSaved
@@ -99,3 +103,17 @@ def test_blocks_that_get_no_save_are_counted_when_their_request_ends(reason, blo
     engine.generate(2 * BLOCK, asking)
     engine.end(asking)
     assert engine.scheduler.take_skipped() == ({}, {reason: blocks} if reason else {})
+
+
+def test_blocks_in_the_gpu_are_not_called_new_where_a_prompt_leaves_an_earlier_one():
+    accounts = PromptAccounts(HYBRID, counter := mock.Mock(), mock.Mock())
+    accounts.history.add(chain(12), 0, 12)
+    blocks = mock.Mock(errors=dict, foreign_tokens=lambda _: 0)
+    found = Found(mock.Mock(), blocks, 0, tokens=2 * BLOCK, complete=True)
+    tokens = {"prompt": 8 * BLOCK + 1, "own": 2 * BLOCK, "cached": 2 * BLOCK}
+    branch = chain(5) + chain(3, seed=1)
+    accounts.started("r", branch, HitAttempt(found), 0, **tokens, in_gpu=lambda _: 5 * BLOCK)
+    assert counter.count.call_args.args[2] == {
+        "no_checkpoint": 3 * BLOCK,
+        "never_seen": 3 * BLOCK + 1,
+    }

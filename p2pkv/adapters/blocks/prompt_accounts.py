@@ -138,7 +138,8 @@ class PromptAccounts:
         elsewhere = min(end, self._whole(found.blocks.foreign_tokens(hit)))
         known = max(seen, elsewhere)
         reach = max(hit, found.full_prefix)
-        reach = self._whole(in_gpu(reach) if known > reach else reach)
+        # The history is a sample, and may lack blocks that a hybrid model's GPU has but cannot use.
+        reach = self._whole(in_gpu(reach) if known > reach or not layers.plain else reach)
         if reach >= known:
             yield MissReason.UNKNOWN if layers.plain else MissReason.NO_CHECKPOINT, min(end, reach)
         else:
