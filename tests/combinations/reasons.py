@@ -6,6 +6,7 @@ from p2pkv.adapters.blocks.computed_blocks import EVERY
 
 NEW = {"never_seen", "unknown"}
 GONE = {"evicted", "unknown"}
+UNSAVED_ANSWER = "an answer was not saved, since the previous ones had gone unused"
 REASONS = {
     "evicted between lookup and load": {"load_failed"},
     "evicted between recall and load": GONE,
@@ -16,7 +17,7 @@ REASONS = {
     "a short tail is not in local memory": {"not_searched", "unknown"},
     "their entries were evicted, or are within the GPU's hit": GONE,
     "the directory does not name the other engine, which has an older copy": GONE,
-    "an answer was not saved, since the previous ones had gone unused": {"not_saved"},
+    UNSAVED_ANSWER: {"not_saved"},
     "a state at a prompt's very end is not saved, which is uncertain with drafts": {
         "no_checkpoint"
     },
@@ -53,6 +54,8 @@ class Reasons:
         total = cached + sum(account.computed.values())
         known = self._layout.block_tokens * sum(name in self._computed[engine] for name in names)
         fitting = REASONS.get(cause, {reason}) | self._races[account.name]
+        if cause == UNSAVED_ANSWER and self._lacks_only_a_checkpoint(last):
+            fitting |= {"no_checkpoint"}
         wrong = {
             "has other sums": (cached, total) != (last.hit, len(last.text)),
             "has another own hit": account.cached["own"] != min(account.own, cached),
@@ -63,3 +66,9 @@ class Reasons:
         }
         for how in filter(wrong.get, wrong):
             self._failures.append(f"turn {account.name} {how}, but the connector says {account}")
+
+    def _lacks_only_a_checkpoint(self, admission):
+        """Returns True if a hybrid model's GPU has the full-attention block after the hit."""
+        layout, caches = self._layout, admission.caches
+        following = layout.names(admission.text, 0)[admission.hit // layout.block_tokens]
+        return bool(layout.groups[1:] and caches) and (0, following) in caches.gpu
