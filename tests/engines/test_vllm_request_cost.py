@@ -45,9 +45,8 @@ def test_p2pkv_recomputes_less_than_lazy_offload_and_more_than_the_ideal():
     assert 0 < ideal["computed"] < ours["computed"] < lazy["computed"]
     assert 0 < ideal["calls"] < lazy["calls"] < ours["calls"]
     assert all(lazy[name] for name in ("jobs", "saved_mib", "loaded_mib"))
-    assert [name for name, value in ours.items() if not value and name != "preemptions"] == [
-        "wrong"
-    ]
+    zero = [name for name, value in ours.items() if not value and name != "preemptions"]
+    assert zero == ["wrong", "plans"]  # The checksum needs --plans.
     assert 0 < sum(ours["parts"]["ms"].values()) < ours["gil_ms"]
 
 
