@@ -206,6 +206,25 @@ def test_the_last_window_before_the_end_of_a_hit_is_found(cluster, engine, host,
     assert [sorted(search.into.found) for search in searches] == [[*range(50)], [*window]]
 
 
+@pytest.mark.parametrize("window", [range(48, 50), range(30, 50)])
+def test_a_remote_window_is_found_after_its_entries_are_evicted(cluster, engine, window):
+    full, sliding = (Chain([BlockKeys(FINGERPRINT, n, RUN)], prompt(60), RUN) for n in (0, 1024))
+    cache = (a := engine(cluster, "a")).cache
+    writer = placer.Placer(cache, by_host=True)
+    for chain, blocks in ((sliding, window), (full, range(50))):
+        cache.client.batch_delete(entries(a))
+        writer.place(chain, known := BlockLocations(), blocks, has_gaps=chain is sliding)
+        cache.client.batch_put(dict.fromkeys(writer.keys(chain, known, blocks), b""))
+        assert cache.flush(FOREVER_S)
+    searches = [
+        search_plan.Search(chain, range(60), BlockLocations(), has_gaps=chain is sliding)
+        for chain in (full, sliding)
+    ]
+    reader, found = placer.Placer(engine(cluster, "b").cache, by_host=True), searches[1].into.found
+    reader.find(searches, has_hit=lambda: window[0] in found)
+    assert sorted(found) == [*window]
+
+
 @pytest.mark.parametrize("host", ["a", "b"])
 def test_a_window_of_tiny_blocks_is_searched_only_near_the_end_of_the_hit(cluster, engine, host):
     """DeepSeek V4 has such windows, with 64 blocks for each block of full attention."""

@@ -36,6 +36,7 @@ Because a lookup's work is bounded, it can overlook:
   found nothing (see ``remote_search.py``).
 * Remote blocks that follow an evicted part of a prompt. The engine saves them again.
 * A remote block to which no entry points: its entries are gone, or point to another host's copy.
+  A window or state is still found if it is on the node of the last full-attention block.
 * The last blocks of a prompt that another host saved while some node was unavailable.
 * For up to 30 s, the store's loss of a long or shared prefix that is still in the engine's own
   cache (see ``recent.py``).

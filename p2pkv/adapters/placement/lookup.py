@@ -182,7 +182,10 @@ class BlockFinder:
         is_hashed = any(HASHED in plan.search.into.found.values() for plan in leading)
         for search in searches:  # Windows from ``find_local`` would hide a longer hit.
             search.into.found.clear()
+        beside = leading[0].remote_end
         for step, some in enumerate(_passes(searches, leading)):
+            if step < GUESSING_PASSES:
+                some = [search._replace(beside=beside) for search in some]
             guesses = step < GUESSING_PASSES or is_hashed or has_hit is None
             self._search(some, compute_s, has_hit, guesses=guesses)
             if has_hit and has_hit():

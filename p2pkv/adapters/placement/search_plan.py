@@ -14,7 +14,8 @@ changes nodes or ends. A lookup repeats these steps:
 2. Read the directory entries of the first runs with missing blocks (*gaps*). For the run in which
    the hit stops, also read the entries' spare copies, which are on another node. Also try the keys
    that these runs would have if placed by hash, without a home. Those keys are on the same nodes as
-   the entries.
+   the entries. Look for sliding windows and recurrent states on the node of the full-attention
+   hit's last block too, since their entries are rarely read, and so are evicted before them.
 3. Query the homes that the entries point to, and guess the following runs from there.
 
 As a last resort, it queries the homes in older entries that newer ones contradict.
@@ -65,6 +66,14 @@ Otherwise hosts with copies of a shared prefix would overwrite each other's entr
 """
 
 
+class Place(NamedTuple):
+    bucket: int
+    home: int
+
+
+_HASHED = Place(-1, HASHED)
+
+
 class Search(NamedTuple):
     """A search for some blocks of a chain."""
 
@@ -81,6 +90,8 @@ class Search(NamedTuple):
     """True if the same lookup has just found ``key_before``."""
     hit_start: int = 0
     """The first block that the caller needs. Earlier blocks only help to locate later blocks."""
+    beside: Place | None = None
+    """The blocks may be on this place's node, on another host."""
 
 
 class BlockQuery(NamedTuple):
@@ -101,14 +112,6 @@ class BlockQuery(NamedTuple):
     def span(self) -> Span:
         chain = self.plan.search.chain
         return chain.prefixes(self.start, self.home), chain.names[self.start : self.stop]
-
-
-class _Place(NamedTuple):
-    bucket: int
-    home: int
-
-
-_HASHED = _Place(-1, HASHED)
 
 
 class SearchPlan:
@@ -157,17 +160,17 @@ class SearchPlan:
     def _home_in(self, run: range, bucket: int) -> int:
         return self._own.home_in(bucket, self._stem(run))
 
-    def _behind(self, run: range, place: _Place) -> list[int]:
+    def _behind(self, run: range, place: Place) -> list[int]:
         return homes_behind(place.bucket, place.home, self._stem(run), self._own.table)
 
     def _run_of(self, position: int) -> range:
         length = self.search.chain.run
         return self._runs[position // length - self.search.blocks.start // length]
 
-    def _place(self, run: range, home: int) -> _Place:
+    def _place(self, run: range, home: int) -> Place:
         if home == HASHED or self._own.table is None:
             return _HASHED
-        return _Place(bucket_of_home(self._stem(run), home, self._own.table), home)
+        return Place(bucket_of_home(self._stem(run), home, self._own.table), home)
 
     def _is_here(self, run: range, home: int) -> bool:
         return self._own.bucket_of(self._stem(run), home) is not None
@@ -209,6 +212,15 @@ class SearchPlan:
         own = self.search.own or self.search.hit_start
         gaps = (at for missing in self._missing.values() for at in missing if at >= own)
         return next(gaps, self.search.blocks.stop)
+
+    @property
+    def remote_end(self) -> Place | None:
+        """Returns the place of the hit's last block, if that has a home on another host."""
+        last, table = self.end_of_hit - 1, self._own.table
+        if table is None or (home := self.search.into.found.get(last, HASHED)) == HASHED:
+            return None
+        bucket = bucket_of_home(self.search.chain.stem(last), home, table)
+        return None if table.owner(bucket) in self._own.nodes else Place(bucket, home)
 
     @property
     def rest(self) -> float:
@@ -305,6 +317,9 @@ class SearchPlan:
                     known = known or homes[:1]
                 if self._read.get(run) and self._guesses:
                     yield from self._new(run, missing, HASHED, first_shard_only=True)
+                    if beside := self.search.beside:
+                        first_home = self._behind(run, beside)[-1:]
+                        yield from self._for_guesses(run, first_home, is_near=True)
             if known:
                 is_own = known[-1] in HOMES and self._is_here(run, known[-1])
                 before = None if is_own else self._place(run, known[-1])
@@ -325,12 +340,12 @@ class SearchPlan:
                         some -= set(range(lead.start, lead.stop) if home in lead.homes else ())
                     yield from self._new(run, sorted(some), home)
 
-    def _place_before(self) -> _Place | None:
+    def _place_before(self) -> Place | None:
         key, table = self.search.key_before, self._own.table
         if not (self.search.continues and key and table) or self.own_bucket_before is not None:
             return None
         home = home_of(key)
-        return _HASHED if home == HASHED else _Place(bucket_of(key, table.bucket_count), home)
+        return _HASHED if home == HASHED else Place(bucket_of(key, table.bucket_count), home)
 
     def _known_homes(self, run: range) -> list[int]:
         """Returns a run's homes from hits and directory entries. The last one seeds guesses."""
