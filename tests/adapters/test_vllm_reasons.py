@@ -11,7 +11,8 @@ from test_vllm_write_backs import HYBRID
 from untimed import FOREVER_S
 from vllmside import BLOCK, FINGERPRINT, Memory, Pool, Store, chain, runs_of, scheduling_of
 
-from p2pkv.adapters.blocks.hits import Found
+from p2pkv.adapters.blocks.disk_hits import prefetch_hit
+from p2pkv.adapters.blocks.hits import Found, LookupQuery
 from p2pkv.adapters.blocks.lookups import Lookups
 from p2pkv.adapters.blocks.plans import StepPlan, Transfer
 from p2pkv.adapters.blocks.prompt_accounts import HitAttempt, PromptAccounts
@@ -117,3 +118,18 @@ def test_blocks_in_the_gpu_are_not_called_new_where_a_prompt_leaves_an_earlier_o
         "no_checkpoint": 3 * BLOCK,
         "never_seen": 3 * BLOCK + 1,
     }
+
+
+def test_blocks_that_stay_on_disk_for_lack_of_a_checkpoint_are_not_called_evicted():
+    accounts = PromptAccounts(HYBRID, counter := mock.Mock(), mock.Mock())
+    accounts.history.add(chain(16), 0, 16)
+    there = [[True] * 16, [False] * 16]
+    blocks = mock.Mock(errors=dict, foreign_tokens=lambda _: 0)
+    blocks.in_memory.return_value = [[False] * 16] * 2
+    keys = SimpleNamespace(layers=HYBRID)
+    query = LookupQuery("r", keys, chain(16), 16 * BLOCK, 0, None, None, 0, 0, False)
+    found = Found(query, blocks, 0, complete=True)
+    found.measure(prefetch_hit(mock.Mock(), found, there))
+    tokens = {"prompt": 16 * BLOCK + 1, "own": 0, "cached": 0}
+    accounts.started("r", chain(16), HitAttempt(found), 0, **tokens, in_gpu=lambda start: start)
+    assert counter.count.call_args.args[2] == {"no_checkpoint": 16 * BLOCK, "last_block": 1}

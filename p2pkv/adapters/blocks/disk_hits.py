@@ -22,7 +22,8 @@ def prefetch_hit(disks: DiskPrefetcher, found: Found, there: Presence) -> Presen
     start -= start % layers.block_tokens
     found.own_tokens_min, in_memory = start, blocks.in_memory(there)
     without_disk = layers.with_own(in_memory, start)
-    end = query.longest_hit(layers.with_own(there, start))
+    with_disk = layers.with_own(there, start)
+    end, found.prefix_with_disks = query.longest_hit(with_disk), layers.full_prefix(with_disk)
     if (gain := end - max(start, query.longest_hit(without_disk))) <= 0:
         return in_memory
     keys = blocks.keys_on_disk(query.hashes, start, end)

@@ -96,6 +96,8 @@ class Found:
     """The hit's length. It may rely on the engine's cache for blocks that the store lacks."""
     full_prefix: int = 0
     """See ``LayerGroups.full_prefix``. Like ``tokens``, it may rely on the engine's cache."""
+    prefix_with_disks: int = 0
+    """Like ``full_prefix``, but also counting the blocks that stay on disk. 0 if none is there."""
     stored_tokens: int = 0
     """Like ``tokens``, but counting only blocks in the store."""
     stored_prefix: int = 0

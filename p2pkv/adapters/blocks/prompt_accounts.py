@@ -137,7 +137,7 @@ class PromptAccounts:
         # The directory's entries reach only about two runs beyond the hit.
         elsewhere = min(end, self._whole(found.blocks.foreign_tokens(hit)))
         known = max(seen, elsewhere)
-        reach = max(hit, found.full_prefix)
+        reach = max(hit, found.full_prefix, 0 if layers.plain else found.prefix_with_disks)
         # The history is a sample, and may lack blocks that a hybrid model's GPU has but cannot use.
         reach = self._whole(in_gpu(reach) if known > reach or not layers.plain else reach)
         if reach >= known:
