@@ -113,6 +113,8 @@ class Admissions:
             names = (enumerate(layout.names(text, group)) for group in range(len(layout.groups)))
             gpu = [{at for at, n in own if (g, n) in caches.gpu} for g, own in enumerate(names)]
             line += f"; GPU: {list(map(directory.spans, gpu))}; recalls: {admission.recalls}; "
+            line += f"lookup {admission.at - admission.looked_up_at:.2f} s before, "
+            line += f"by {admission.engine}: {admission.lookup}; "
             line += directory.described(caches.stored, text, layout, caches.entries)
         self.failures.append(line)
 
@@ -158,7 +160,7 @@ class Admissions:
         ):
             gpu &= own
             yield "no checkpoint is searched for a few blocks in the GPU", gpu, stored
-        if layout.longest_hit(text) - admission.hit <= SHORT_TOKENS:
+        if not admission.has_searched and layout.longest_hit(text) - admission.hit <= SHORT_TOKENS:
             # Only the directory leads to the blocks that another host has put on this one.
             guessed = {block for block in local if home_of(block.key) < OVERFLOW_HOME_MIN}
             stored = stored & guessed if settings.disk == "none" else set()
@@ -170,7 +172,9 @@ class Admissions:
             e for e in entries if not directory.entries_of([e[0]], text[: admission.own], layout)
         ]
         left = directory.findable(stored, text, settings, admission.hit, later)
-        yield "their entries were evicted, or are within the GPU's hit", gpu, stored - (ever - left)
+        lost = ever - left
+        yield "the entries of a checkpoint were evicted", gpu, stored - {b for b in lost if b.group}
+        yield "their entries were evicted, or are within the GPU's hit", gpu, stored - lost
 
     def _cause_elsewhere(self, engine, admission, others):
         """Returns why the request has not recalled the blocks that the other engine has."""

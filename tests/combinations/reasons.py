@@ -15,6 +15,7 @@ REASONS = {
     "no checkpoint is searched for a few blocks in the GPU": {"no_checkpoint", "unknown"},
     "a running request has blocks that vLLM cannot use": {"no_checkpoint", *GONE},
     "a short tail is not in local memory": {"not_searched", "unknown"},
+    "the entries of a checkpoint were evicted": {"no_checkpoint", *GONE},
     "their entries were evicted, or are within the GPU's hit": GONE,
     "the directory does not name the other engine, which has an older copy": GONE,
     UNSAVED_ANSWER: {"not_saved"},

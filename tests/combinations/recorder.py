@@ -3,7 +3,7 @@
 import time
 from weakref import WeakKeyDictionary
 
-from combinations.directory import entries_of
+from combinations.directory import entries_of, spans
 from combinations.fleet import PATIENCE_S
 from combinations.records import Account, Admission, Answer, Caches, Entry, Save, StoredBlock
 from combinations.worker import plan_of
@@ -26,6 +26,17 @@ def record_entries():
 
     EntryWriter._put, EntryWriter._drop = record_put, record_drop
     return entries
+
+
+def _described(found, declined):
+    groups = found.blocks._locations.values()
+    return (
+        f"hit {found.tokens}, declined {declined}, local {found.is_local}, "
+        f"promised {found.question.promised}, own {found.question.own_tokens}, "
+        f"blocks {[spans(group.found) for group in groups]}, "
+        f"entries {[spans(group.read) for group in groups]}, "
+        f"errors {set(map(repr, found.blocks.errors().values()))}"
+    )
 
 
 class Recorder:
@@ -92,6 +103,8 @@ class Recorder:
             computed=len(turn.prompt) * (len(text) > len(turn.prompt)),
             arrived_at=request.arrived_at,
             recalls=repr(tracked.recalls),
+            has_searched=bool(found and not found.is_local),
+            lookup=_described(found, tracked.declined) if caches and found else "none",
         )
 
     def in_gpu(self, text):

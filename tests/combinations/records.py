@@ -69,6 +69,10 @@ class Admission(NamedTuple):
     computed: int = 0
     """The length of its prompt if it was preempted after its prefill, and otherwise 0."""
     recalls: str = ""
+    has_searched: bool = False
+    """True if its lookup has gone beyond the memory of its host."""
+    lookup: str = ""
+    """What its lookup has found, for the report of a failure."""
 
 
 class Account(NamedTuple):
