@@ -199,7 +199,8 @@ class Admissions:
             save.at > admission.arrived_at for _, save in self._saves[0, layout.names(text, 0)[gap]]
         ):
             return "evicted between recall and load"
-        if layout.longest_hit(text) - gap * layout.block_tokens <= SHORT_TOKENS:
+        tail = layout.longest_hit(text) - gap * layout.block_tokens
+        if not admission.has_searched and tail <= SHORT_TOKENS:
             return "a short tail is not in local memory"
         if directory.newest_writer(caches.entries, text, self._settings, gap) in (
             0,
