@@ -204,6 +204,18 @@ def test_after_a_failed_load_all_groups_are_saved_again() -> None:
     assert bench.step(asking, 13) == [30, 31, 32, 10, 11, 12]
 
 
+@pytest.mark.parametrize("is_handover", [False, True])
+def test_a_load_that_fails_for_an_eviction_is_retried_once_with_the_rest(is_handover: bool) -> None:
+    bench, asking = Bench(WINDOWED), request(26)
+    asking.kv_transfer_params = {"p2pkv_blocks": 6} if is_handover else None
+    bench.fill(chain(6), 8, 16, 24)
+    loaded = []
+    for evicted in (4, 3, 1):
+        loaded += [load.length for load in bench.admit(asking)]
+        del bench.store.values[bench.keys.of(WINDOWED.groups[0], chain(6))[evicted]]
+    assert loaded == [6, 4]
+
+
 def test_all_groups_postpone_their_saves_at_the_held_block_limit() -> None:
     bench, asking = Bench(WINDOWED), request(13)
     bench.admit(asking)

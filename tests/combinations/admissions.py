@@ -75,8 +75,10 @@ class Admissions:
         self.checked += 1
         caches, hit, others = admission.caches, admission.hit, self._elsewhere.get(admission.at)
         servable = self._servable(admission, caches.gpu, caches.stored) if caches else hit
-        if admission.expected:
+        if admission.expected > hit:
             self._note(self._cause_of_failed_load(engine, admission), admission, "its load failed")
+        elif admission.expected:
+            return  # Its retry has made up for the failed load.
         elif servable > hit:
             self._note(self._cause(engine, admission), admission, f"the caches have {servable}")
         elif (
@@ -133,7 +135,7 @@ class Admissions:
         return {b for b in stored if not self._is_new(engine, admission, (b.group, b.name))}
 
     def _cause_of_failed_load(self, engine, admission):
-        """A load is not retried, so the request computes all that it has failed to load."""
+        """Only the loss of a block since the lookup may fail a load."""
         left = self._servable(admission, self._own(admission), self._old(engine, admission))
         return "evicted between lookup and load" if left < admission.expected else None
 

@@ -87,7 +87,7 @@ class Recorder:
             self._own_hits[name] = own
         preemptions, expected, looked_up_at = self._loads.get(name, (-1, 0, 0))
         expected *= preemptions == request.num_preemptions
-        if expected and hit >= expected:
+        if expected and hit >= expected and not num_external_computed_tokens:
             return None
         text = (turn.prompt + turn.answer)[: request.num_tokens]
         known = request.known_tokens if request.num_preemptions else turn.known_tokens

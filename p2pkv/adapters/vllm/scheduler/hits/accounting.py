@@ -25,7 +25,7 @@ class HitAccounting:
     def load_ended(self, name: str, now: int) -> None:
         if name in self._admitted:
             _, attempt, began = self._admitted[name]
-            attempt.load_ns = attempt.load_ns or max(1, now - began)
+            attempt.load_ns = max(1, now - began)
 
     def finished(self, name: str) -> None:
         self._admitted.pop(name, None)

@@ -1,7 +1,8 @@
 """Follows a request from its arrival to the end of its load.
 
-Other requests keep running during its lookup and load. A failed load is not retried. vLLM computes
-its blocks if ``kv_load_failure_policy`` is "recompute", and otherwise fails the request.
+Other requests keep running during its lookup and load. vLLM computes the blocks of a failed load
+if ``kv_load_failure_policy`` is "recompute", and otherwise fails the request. With a hybrid model,
+one evicted block fails the whole load. The request is then looked up once more, and loads the rest.
 """
 
 from __future__ import annotations
@@ -142,7 +143,6 @@ class StoreHits:
         since vLLM treats them all as computed.
         """
         request, layers, context = record.progress.request, self._layers, self._context
-        record.loaded_at = request.num_preemptions
         # Pad with NO_NAME, so that blocks that became unshareable since the lookup miss and are
         # recomputed.
         chain = list(context.names.of(request)) + [NO_NAME] * (end // layers.hash_tokens)
@@ -155,10 +155,12 @@ class StoreHits:
         # The budget includes the loads queued ahead, since recomputing would also have to wait for
         # those prompts.
         with_queue = length + layers.blocks(self.loads.tokens_in_flight)
-        budget = self._matcher.budget_s(request, with_queue) if self._recomputes else None
+        budget = self._matcher.budget_s(record, with_queue) if self._recomputes else None
         within_s = budget and max(budget, LOAD_MIN_S)
         load = Transfer(self._new_job(), request.request_id, runs, within_s, length=length)
         self._unsent.append(load)
+        record.retry_below = 0 if record.has_failed else end
+        record.loaded_at = request.num_preemptions
         return load
 
     def end_step(self, blocked: HitRecord | None, now: int) -> None:

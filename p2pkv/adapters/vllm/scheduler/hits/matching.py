@@ -66,7 +66,7 @@ class Matcher:
 
     def _make_query(self, record: HitRecord, chain: Sequence[bytes], own: int) -> LookupQuery:
         request, blocks = record.progress.request, self._layers.blocks
-        usable, promised = self._usable(request, chain), self._promised(request)
+        usable, promised = self._usable(request, chain), self._promised(record)
         # For a prefill/decode handover or a retention hint, the store must also have the blocks in
         # vLLM's prefix cache, so they are queried too.
         needs_all = bool(promised) or record.progress.is_for_others
@@ -76,7 +76,7 @@ class Matcher:
             chain,
             usable,
             own,
-            within_s=self.budget_s(request, blocks(max(0, usable - own))),
+            within_s=self.budget_s(record, blocks(max(0, usable - own))),
             compute_s=math.inf if needs_all else self._cost_model.budget_s(blocks(usable)),
             promised=min(promised, usable // self._block),
             hinted_tokens=record.hinted_tokens if record.lookups.blocks is None else 0,
@@ -114,6 +114,10 @@ class Matcher:
         found = self._lookups.at_turn(
             lookups, self._make_query(record, chain, own), now, free_tokens
         )
+        if found is not None and record.has_failed:
+            record.retry_below = math.inf if found.tokens < record.retry_below else 0
+            if not record.retry_below:
+                return 0
         if found is not None and own < found.full_prefix < usable:
             found.is_being_saved |= self._is_next_being_saved(chain, found.full_prefix)
         if found is None or self._next_query_at(record, found) is not None:
@@ -127,7 +131,7 @@ class Matcher:
         if not more or blocks(more) < self._options.load_blocks_min:
             record.declined = NotLoaded.TOO_SHORT, blocks(more)
             return 0
-        worth = more if self._promised(request) else self._worth(found, own, more, now)
+        worth = more if self._promised(record) else self._worth(found, own, more, now)
         record.declined = NotLoaded.SLOWER, blocks(more) - blocks(worth)
         return worth
 
@@ -180,15 +184,15 @@ class Matcher:
         if self._layers.recurrent and self._context.writes and shared > max(found.tokens, own):
             patches.keep_state_after(request, shared)
 
-    def budget_s(self, request: VllmRequest, blocks: int) -> float | None:
+    def budget_s(self, record: HitRecord, blocks: int) -> float | None:
         """Returns a load's time budget. A handover from a prefill engine has no limit (None)."""
-        return None if self._promised(request) else self._cost_model.budget_s(blocks)
+        return None if self._promised(record) else self._cost_model.budget_s(blocks)
 
     def _may_load(self, record: HitRecord) -> bool:
         request = record.progress.request
         if internals.skips_loads(request):
             return False  # prompt_logprobs and pooling need each token's output, which no block has
-        if record.loaded_at == request.num_preemptions:
+        if record.has_failed and not record.retry_below:
             return False
         digest = (request.kv_transfer_params or {}).get(FINGERPRINT_PARAM)
         if digest is not None and digest != self._context.keys.digest:
@@ -197,10 +201,10 @@ class Matcher:
         return True
 
     @staticmethod
-    def _promised(request: VllmRequest) -> int:
-        """Blocks that a producer said it was saving."""
-        blocks = (request.kv_transfer_params or {}).get(BLOCKS_PARAM, 0)
-        return blocks if isinstance(blocks, int) else 0
+    def _promised(record: HitRecord) -> int:
+        """Blocks that a producer said it was saving. Once a load has failed, none will come."""
+        blocks = (record.progress.request.kv_transfer_params or {}).get(BLOCKS_PARAM, 0)
+        return blocks if isinstance(blocks, int) and not record.has_failed else 0
 
     def _next_query_at(self, record: HitRecord, found: Found) -> int | None:
         """Returns when a request that waits for saves is looked up again, or None

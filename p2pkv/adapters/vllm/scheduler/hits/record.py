@@ -48,6 +48,15 @@ class HitRecord:
     """The load of another request for which it has last waited."""
     loaded_at: int = -1
     """Its number of preemptions at its last load, or -1 if it was never loaded."""
+    retry_below: float = 0
+    """If that load fails as a whole, a hit of fewer tokens is loaded instead. Only a shorter hit
+    shows that blocks were lost. After any other failure, a retry would probably fail too."""
+
+    @property
+    def has_failed(self) -> bool:
+        """Returns True if the request has had a load since it last ran. vLLM matches it again only
+        if that has failed as a whole."""
+        return self.loaded_at == self.progress.request.num_preemptions
 
     @property
     def lookups(self) -> RequestLookups:
