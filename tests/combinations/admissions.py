@@ -170,6 +170,8 @@ class Admissions:
         # A lookup spares the node of a shared prefix, and so may skip the entries of that prefix.
         sent = directory.sent_for(self._entries, text, layout)
         ever = directory.findable(stored, text, settings, admission.hit, sent)
+        # They were read after the admission's own step, which may have replaced evicted ones.
+        entries = set(entries).intersection(sent)
         later = [
             e for e in entries if not directory.entries_of([e[0]], text[: admission.own], layout)
         ]
