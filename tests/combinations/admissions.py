@@ -232,7 +232,10 @@ class Admissions:
         earlier = [a for a in earlier if a.is_output_wanted or len(a.prompt) >= ideal]
         if not earlier:
             return "an answer was not saved, since the previous ones had gone unused"
-        if self._settings.layers == "recurrent" and all(len(a.prompt) == ideal for a in earlier):
+        # A request whose own hit was longer has never had the state at that position.
+        last = layout.names(prefix, 0)[-1]
+        prompts = {len(a.prompt) for a in earlier if last in self._computing[engine][a.name][0]}
+        if self._settings.layers == "recurrent" and prompts == {ideal}:
             return "a state at a prompt's very end is not saved, which is uncertain with drafts"
         if self._settings.layers == "recurrent" and all(a.has_lacked_room for a in earlier):
             return "a state was dropped, since saves had pinned their share of the GPU"
