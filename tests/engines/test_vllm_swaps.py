@@ -126,23 +126,25 @@ def test_a_swap_whose_load_fails_still_writes_all_blocks_back(engine, right):
     assert state(engine) == "exclusive"
 
 
-def stall_the_node_after_a_slice(llm, pid):
+def signal_the_node_after_a_slice(llm, pid, number):
     from p2pkv.adapters.worker.loads import Loader
 
     load, slices = Loader._load_part, []
 
-    def load_and_stall(loader, part, queued):
+    def load_and_signal(loader, part, queued):
         slices.append(loaded := load(loader, part, queued))
-        os.kill(pid, signal.SIGSTOP)
+        if len(slices) == 1:
+            os.kill(pid, number)
         return loaded
 
-    with mock.patch.object(Loader, "_load_part", load_and_stall):
+    with mock.patch.object(Loader, "_load_part", load_and_signal):
         answers = serve(llm, LONG[:1]).answers
     assert len(slices) > 1
     return answers
 
 
-def test_a_node_that_stalls_during_a_swap_hangs_no_request(etcd, old, right):  # noqa: F811
+@pytest.mark.parametrize("dies", [False, True])
+def test_a_node_that_stalls_or_dies_during_a_swap_hangs_no_request(etcd, old, right, dies):  # noqa: F811
     hasty = {"lookup_timeout_s": 1, "transfer_timeout_s": 2, "compute_bytes_per_s": 0}
     with (
         tight_store(etcd) as cluster,
@@ -150,10 +152,16 @@ def test_a_node_that_stalls_during_a_swap_hangs_no_request(etcd, old, right):  #
     ):
         engine.do(never_back_off)
         settle(engine, right)
+        node, number = cluster["n0"], signal.SIGKILL if dies else signal.SIGSTOP
         try:
-            answers = engine.do(stall_the_node_after_a_slice, cluster["n0"].pid)
+            answers = engine.do(signal_the_node_after_a_slice, node.pid, number)
         finally:
-            cluster["n0"].resume()
+            if dies:
+                node.wait()
+                node.start()
+                cluster.wait_settled()
+            else:
+                node.resume()
         assert differences(answers, right[:1], 0.01) == []
         assert engine.do(counters)["save_failed_blocks"] > 0
         assert engine.do(held_blocks) == 0
