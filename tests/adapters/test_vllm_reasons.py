@@ -133,3 +133,14 @@ def test_blocks_that_stay_on_disk_for_lack_of_a_checkpoint_are_not_called_evicte
     tokens = {"prompt": 16 * BLOCK + 1, "own": 0, "cached": 0}
     accounts.started("r", chain(16), HitAttempt(found), 0, **tokens, in_gpu=lambda start: start)
     assert counter.count.call_args.args[2] == {"no_checkpoint": 16 * BLOCK, "last_block": 1}
+
+
+@pytest.mark.parametrize(("has_disk", "reason"), [(False, "no_checkpoint"), (True, "not_searched")])
+def test_a_checkpoint_is_not_called_missing_if_a_disk_was_not_searched(has_disk, reason):
+    accounts = PromptAccounts(HYBRID, counter := mock.Mock(), mock.Mock(has_disk=has_disk))
+    blocks, query = mock.Mock(errors=dict, foreign_tokens=lambda _: 0), mock.Mock()
+    query.tokens_max = 4 * BLOCK
+    found = Found(query, blocks, 0, full_prefix=4 * BLOCK, is_local=True, complete=True)
+    tokens = {"prompt": 4 * BLOCK + 1, "own": 0, "cached": 0}
+    accounts.started("r", chain(4), HitAttempt(found), 0, **tokens, in_gpu=lambda start: start)
+    assert counter.count.call_args.args[2] == {reason: 4 * BLOCK, "last_block": 1}

@@ -57,6 +57,8 @@ class Reasons:
         fitting = REASONS.get(cause, {reason}) | self._races[account.name]
         if cause == UNSAVED_ANSWER and self._lacks_only_a_checkpoint(last):
             fitting |= {"no_checkpoint"}
+        if "no_checkpoint" in fitting and last.has_skipped_search:
+            fitting |= {"not_searched"}  # It cannot know of a checkpoint on a disk or another host.
         wrong = {
             "has other sums": (cached, total) != (last.hit, len(last.text)),
             "has another own hit": account.cached["own"] != min(account.own, cached),

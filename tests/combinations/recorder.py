@@ -104,6 +104,7 @@ class Recorder:
             arrived_at=request.arrived_at,
             recalls=repr(tracked.recalls),
             has_searched=bool(found and not found.is_local),
+            has_skipped_search=bool(found and found.is_local),
             lookup=_described(found, tracked.declined) if caches and found else "none",
         )
 

@@ -71,6 +71,7 @@ class Admission(NamedTuple):
     recalls: str = ""
     has_searched: bool = False
     """True if its lookup has gone beyond the memory of its host."""
+    has_skipped_search: bool = False
     lookup: str = ""
     """What its lookup has found, for the report of a failure."""
 

@@ -141,12 +141,21 @@ class PromptAccounts:
         # The history is a sample, and may lack blocks that a hybrid model's GPU has but cannot use.
         reach = self._whole(in_gpu(reach) if known > reach or not layers.plain else reach)
         if reach >= known:
-            yield MissReason.UNKNOWN if layers.plain else MissReason.NO_CHECKPOINT, min(end, reach)
+            yield self._reason_for_unusable(found), min(end, reach)
         else:
             gap = hashes[reach // size : (reach + layers.block_tokens) // size]
             yield self._reason_for_gap(found, attempt.recalls, gap), known
         is_new = elsewhere <= seen and self._would_know(found, hashes, hit)
         yield MissReason.NEVER_SEEN if is_new else MissReason.UNKNOWN, end
+
+    def _reason_for_unusable(self, found: Found) -> MissReason:
+        """Returns why cached full-attention blocks have made no hit."""
+        if self._layers.plain:
+            return MissReason.UNKNOWN
+        return MissReason.NOT_SEARCHED if self._may_overlook(found) else MissReason.NO_CHECKPOINT
+
+    def _may_overlook(self, found: Found) -> bool:
+        return found.has_unsearched_tail and (self._moving_left > 0 or self._nodes.has_disk)
 
     def _reason_for_gap(
         self, found: Found, recalls: RecallWait | None, names: Sequence[bytes]
@@ -157,7 +166,7 @@ class PromptAccounts:
             return MissReason.RECALL_FAILED
         if found.is_announced or found.is_being_saved or self.history.unsaved.among(names):
             return MissReason.NOT_SAVED
-        if found.has_unsearched_tail and (self._moving_left > 0 or self._nodes.has_disk):
+        if self._may_overlook(found):
             return MissReason.NOT_SEARCHED
         # Without a recall, the holder may or may not have it.
         return MissReason.UNKNOWN if found.holder and not outcome else MissReason.EVICTED
