@@ -66,12 +66,12 @@ Otherwise hosts with copies of a shared prefix would overwrite each other's entr
 """
 
 
-class Place(NamedTuple):
+class RunLocation(NamedTuple):
     bucket: int
     home: int
 
 
-_HASHED = Place(-1, HASHED)
+_HASHED = RunLocation(-1, HASHED)
 
 
 class Search(NamedTuple):
@@ -90,7 +90,7 @@ class Search(NamedTuple):
     """True if the same lookup has just found ``key_before``."""
     hit_start: int = 0
     """The first block that the caller needs. Earlier blocks only help to locate later blocks."""
-    beside: Place | None = None
+    beside: RunLocation | None = None
     """The blocks may be on this place's node, on another host."""
 
 
@@ -160,17 +160,17 @@ class SearchPlan:
     def _home_in(self, run: range, bucket: int) -> int:
         return self._own.home_in(bucket, self._stem(run))
 
-    def _behind(self, run: range, place: Place) -> list[int]:
+    def _behind(self, run: range, place: RunLocation) -> list[int]:
         return homes_behind(place.bucket, place.home, self._stem(run), self._own.table)
 
     def _run_of(self, position: int) -> range:
         length = self.search.chain.run
         return self._runs[position // length - self.search.blocks.start // length]
 
-    def _place(self, run: range, home: int) -> Place:
+    def _place(self, run: range, home: int) -> RunLocation:
         if home == HASHED or self._own.table is None:
             return _HASHED
-        return Place(bucket_of_home(self._stem(run), home, self._own.table), home)
+        return RunLocation(bucket_of_home(self._stem(run), home, self._own.table), home)
 
     def _is_here(self, run: range, home: int) -> bool:
         return self._own.bucket_of(self._stem(run), home) is not None
@@ -214,13 +214,13 @@ class SearchPlan:
         return next(gaps, self.search.blocks.stop)
 
     @property
-    def remote_end(self) -> Place | None:
+    def remote_end(self) -> RunLocation | None:
         """Returns the place of the hit's last block, if that has a home on another host."""
         last, table = self.end_of_hit - 1, self._own.table
         if table is None or (home := self.search.into.found.get(last, HASHED)) == HASHED:
             return None
         bucket = bucket_of_home(self.search.chain.stem(last), home, table)
-        return None if table.owner(bucket) in self._own.nodes else Place(bucket, home)
+        return None if table.owner(bucket) in self._own.nodes else RunLocation(bucket, home)
 
     @property
     def rest(self) -> float:
@@ -340,12 +340,12 @@ class SearchPlan:
                         some -= set(range(lead.start, lead.stop) if home in lead.homes else ())
                     yield from self._new(run, sorted(some), home)
 
-    def _place_before(self) -> Place | None:
+    def _place_before(self) -> RunLocation | None:
         key, table = self.search.key_before, self._own.table
         if not (self.search.continues and key and table) or self.own_bucket_before is not None:
             return None
         home = home_of(key)
-        return _HASHED if home == HASHED else Place(bucket_of(key, table.bucket_count), home)
+        return _HASHED if home == HASHED else RunLocation(bucket_of(key, table.bucket_count), home)
 
     def _known_homes(self, run: range) -> list[int]:
         """Returns a run's homes from hits and directory entries. The last one seeds guesses."""
