@@ -32,7 +32,7 @@ class Admissions:
         """By engine and request. A request's last save is planned a step after its answer."""
         for engine, save in (each for each in records if isinstance(each[1], Save)):
             self._own_saves[engine, save.request] |= save.blocks
-        self._reasons = Reasons(self._layout, self.failures)
+        self._reasons = Reasons(settings, self.failures)
         self._elsewhere = {r.at: r.gpu for _, r in records if isinstance(r, Elsewhere)}
         for engine, record in sorted(records, key=lambda item: item[1].at):
             match record:

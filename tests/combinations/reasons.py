@@ -30,8 +30,10 @@ or a save in flight, which the connector may or may not have noticed."""
 
 
 class Reasons:
-    def __init__(self, layout, failures):
-        self._layout, self._failures = layout, failures
+    def __init__(self, settings, failures):
+        self._layout, self._failures = settings.layout, failures
+        self._may_overlook = settings.disk != "none" or len(settings.hosts) > 1 or settings.kill
+        """True if a skipped search can miss a checkpoint on a disk, or another engine's."""
         self._admissions, self._causes = defaultdict(list), {}
         self._computed, self._races = defaultdict(set), {}
 
@@ -57,8 +59,8 @@ class Reasons:
         fitting = REASONS.get(cause, {reason}) | self._races[account.name]
         if cause == UNSAVED_ANSWER and self._lacks_only_a_checkpoint(last):
             fitting |= {"no_checkpoint"}
-        if "no_checkpoint" in fitting and last.has_skipped_search:
-            fitting |= {"not_searched"}  # It cannot know of a checkpoint on a disk or another host.
+        if "no_checkpoint" in fitting and last.has_skipped_search and self._may_overlook:
+            fitting |= {"not_searched"}
         wrong = {
             "has other sums": (cached, total) != (last.hit, len(last.text)),
             "has another own hit": account.cached["own"] != min(account.own, cached),

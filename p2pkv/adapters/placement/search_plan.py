@@ -91,7 +91,7 @@ class Search(NamedTuple):
     hit_start: int = 0
     """The first block that the caller needs. Earlier blocks only help to locate later blocks."""
     beside: RunLocation | None = None
-    """The blocks may be on this place's node, on another host."""
+    """Where the full-attention hit ends, if that is on another host. Its node is queried too."""
 
 
 class BlockQuery(NamedTuple):
@@ -215,7 +215,7 @@ class SearchPlan:
 
     @property
     def remote_end(self) -> RunLocation | None:
-        """Returns the place of the hit's last block, if that has a home on another host."""
+        """Returns the location of the hit's last block, if that has a home on another host."""
         last, table = self.end_of_hit - 1, self._own.table
         if table is None or (home := self.search.into.found.get(last, HASHED)) == HASHED:
             return None

@@ -54,8 +54,8 @@ class HitRecord:
 
     @property
     def has_failed(self) -> bool:
-        """Returns True if the request has had a load since it last ran. vLLM matches it again only
-        if that has failed as a whole."""
+        """Returns True if a waiting request has had a load since its arrival or last preemption.
+        vLLM queues such a request again only if that load has failed as a whole."""
         return self.loaded_at == self.progress.request.num_preemptions
 
     @property
