@@ -35,7 +35,7 @@ COUNTS = {
     "loaded_blocks": "Blocks that were loaded, counted once for each worker",
     "loaded_bytes": "Bytes of the blocks that were loaded",
     "load_seconds": "Time spent loading blocks, including the queue",
-    "load_failed_blocks": "Blocks that were found but could not be loaded, and were recomputed",
+    "load_failed_blocks": "Blocks that were found, but whose load has failed",
     "loaded_tokens": "Tokens of prompts that were loaded instead of computed",
     "avoided_seconds": "The estimated time that computing the loaded tokens would have taken",
     "overhead_seconds": "The summed time of lookups, recalls and loads, while the engine computes",
